@@ -26,8 +26,8 @@ const GOSSIP_SECRET_KEY: &str = "secretkey";
 /// The maximum delay between attempts, unless `Retry-After` asks for more. It is short because new Services are
 /// waiting, and a few allocators put little load on the server.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long to keep retrying rejected requests after an outage. A starting API server may not have loaded its RBAC
-/// roles and CRDs yet.
+/// How long to keep retrying rejected requests after an API server outage. A starting API server may not have loaded
+/// its RBAC roles and CRDs yet.
 const SERVER_STARTUP_TIME: Duration = Duration::from_secs(10);
 
 /// Creates the missing objects, retrying for as long as the API server is unavailable. `client` must not retry by
@@ -56,7 +56,7 @@ async fn retry_while_unavailable<T>(send: impl AsyncFn() -> Result<T, ApiError>)
             Err(error) => error,
         };
 
-        // After a cold boot, 500 can also come from a webhook whose Pod isn't running yet.
+        // Retry after a 500 too. After a cold boot, it can come from a webhook whose Pod isn't running yet.
         if matches!(error.code(), None | Some(408 | 409 | 429 | 500..)) {
             rejected_since = None;
         } else if !backoff.is_failing()
@@ -127,8 +127,8 @@ fn random_key() -> anyhow::Result<String> {
     Ok(key)
 }
 
-/// Creates the LBNodeAgent `default`, unless the namespace already has an LBNodeAgent. Those that only configure `bgp`
-/// don't count.
+/// Creates the LBNodeAgent `default`, unless the namespace already has an LBNodeAgent. An LBNodeAgent that only
+/// configures `bgp` doesn't count.
 async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let requests = Request::new(LBNodeAgent::url_path(&(), Some(namespace)));
     let list = async || daemon::send_request(client, requests.list(&ListParams::default())).await;

@@ -100,7 +100,7 @@ pub struct Controller {
     groups: GroupCatalog,
     nodes: NodeTracker,
     services: ServiceCache,
-    /// The other load balancer whose mark was most recently seen on a Service.
+    /// The other load balancer that was most recently detected on a Service.
     other_balancer: Option<&'static OtherBalancer>,
     // The stages of reconciling a Service.
     foreign_hosts: ForeignHostTracker,
@@ -360,8 +360,8 @@ impl Controller {
             return self.assigner.leave_to_other_installation(ctx, service);
         }
 
-        // Observe the current state. Start with allocations from IPAM providers, because they determine each address's
-        // group, which the other checks depend on.
+        // Observe the current state. Read the allocations from IPAM providers first. They determine each address's
+        // group, and the other checks depend on the group.
         let is_foreign = self.assigner.foreign_services().contains(key);
         self.providers.adopt_allocations(ctx, service, is_foreign);
         if self.group_status.track_out_of_range(ctx, key, Some(service)) {
@@ -376,8 +376,8 @@ impl Controller {
             self.foreign_hosts
                 .apply_reports(ctx, &self.groups, service, request, reports);
             self.providers.clear_errors_if_changed(ctx, request);
-            // Reread the request, because the effect of another load balancer's annotations depends on whether the
-            // Service's address is quarantined.
+            // Parse the request again. Another load balancer's annotations have a different effect if the Service's
+            // address is quarantined.
             if was_quarantined || ctx.ledger.has_quarantined_address(key) {
                 parsed = read_service(service, &ctx.config.classes, &ctx.ledger);
             }
@@ -640,8 +640,8 @@ impl Controller {
         self.ctx.metrics.client.updates.inc();
         for change in self.groups.apply_event(&self.ctx, event) {
             match change {
-                // The allocator's own status writes trigger this too. That is harmless, because validation is cheap and
-                // finds no change.
+                // The allocator's own status writes also cause this event. That is harmless, because validation is
+                // cheap and finds no change.
                 StoreChange::Set(..) => self.reconcile_groups(),
                 StoreChange::Deleted(key, _) => {
                     self.group_status.writes.forget(&key);
@@ -657,7 +657,7 @@ impl Controller {
             return;
         }
         match self.validate_groups() {
-            // Validation ignores `routes`, so a change to them still needs a status update.
+            // Validation ignores `routes`, but they may have changed, so update the statuses anyway.
             GroupChangeScope::None => self.ctx.schedule_status_writes(),
             // A waiting Service may name one of these groups, so its message may need to change.
             GroupChangeScope::OutOfScope => self.ctx.free_addresses_changed(),
@@ -666,8 +666,8 @@ impl Controller {
                 for key in self.assigner.foreign_services().clone() {
                     self.adopt_service(&key);
                 }
-                // Whether a static IP in another load balancer's annotation applies depends on the groups, so reread
-                // the requests.
+                // Parse the waiting Services' requests again. The groups determine whether a static IP in another load
+                // balancer's annotation applies.
                 for key in self.assigner.waiting_services().clone() {
                     if let Some(service) = self.services.get(&key) {
                         self.record_request(&service);

@@ -15,7 +15,7 @@ use crds::lbnode::RENEW_SECONDS;
 use daemon::{ApiError, WriteLimiter, WriteReadiness};
 use decisions::Uptime;
 
-/// A report that is older than this is ignored. Running agents renew their reports more often.
+/// An agent's list of dead nodes is ignored if it is older than this. A running agent renews the list well before then.
 const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
 
 #[derive(Debug, Default)]

@@ -10,7 +10,8 @@ pub use netbox::NetboxCredentials;
 pub use provider::IpamProvider;
 pub use rpc_metrics::RpcMetrics;
 
-// The limit that responses are checked against must match the one in the protocol's definition.
+// Responses are checked against a maximum number of addresses, which must match the maximum in the protocol's
+// definition.
 const _: () = assert!(MAX_RESPONSE_ADDRESSES == ::ipam::MOST_ADDRESSES);
 
 /// Returns the sanitized message of an error's innermost source.

@@ -54,7 +54,7 @@ impl LeaseTiming {
         self.duration / 20
     }
 
-    /// How long before the Lease expires a leader steps down if it hasn't been able to renew it.
+    /// If a leader hasn't been able to renew the Lease, it steps down this long before the Lease expires.
     fn safety_margin(self) -> Duration {
         (self.duration / 5).max(Duration::from_secs(1))
     }
@@ -285,8 +285,8 @@ impl ElectionLoop {
         }
     }
 
-    /// Writes the Lease as its holder, and then waits until the next renewal is due. The term is measured from before
-    /// the request was sent, so it ends before any other candidate sees the Lease expire.
+    /// Writes the Lease as its holder, and then waits until the next renewal is due. This process's leadership is timed
+    /// from before the request was sent, so it ends before any other candidate sees the Lease expire.
     async fn write_and_lead(&self, write: impl Future<Output = kube::Result<Parsed<Lease>>>) -> anyhow::Result<()> {
         let started_at = Instant::now();
         self.with_timeout(write).await?;

@@ -37,7 +37,7 @@ const REJECTION_REASONS: [&str; 8] = [
     "other",
 ];
 
-/// A family of gauges in which a series only exists while its fault does.
+/// A family of gauges that report faults. A time series is removed when its fault is resolved.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FaultGauges<const N: usize>(Family<Labels<N>, Gauge>);
 
@@ -51,8 +51,8 @@ impl<const N: usize> FaultGauges<N> {
     }
 }
 
-/// The allocator's metrics. Clones share their values. The metrics outlive a term as leader, so the gauges that only
-/// the leader sets are cleared when a term ends.
+/// The allocator's metrics. Clones share their values. The metrics stay registered if this allocator stops being the
+/// leader, so the gauges that only the leader sets are cleared at that point.
 #[derive(Clone, Debug, Default)]
 pub struct AllocatorMetrics {
     /// The metrics that the allocator and the agent have in common.

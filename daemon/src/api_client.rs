@@ -43,8 +43,8 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct ClientTimeouts {
     /// The longest wait for a response's headers, or for a complete page of a list request.
     pub(crate) response: Duration,
-    /// If a watch is idle for this long, it is restarted with a new list request. This also recovers from an etcd
-    /// restore, after which a watch with a newer resourceVersion stays silent.
+    /// If a watch is idle for this long, it is restarted with a new list request. This also handles an etcd restore,
+    /// which silences a watch whose resourceVersion is newer than the restored data.
     pub(crate) watch_idle: Duration,
 }
 
@@ -170,7 +170,7 @@ fn with_idle_timeout(body: Body, idle_timeout: Duration) -> UnsyncBoxBody<Bytes,
                 Ok(Some((frame, Some((body, has_event)))))
             }
             Ok(None) if has_event || started_at.elapsed() >= MIN_WATCH_DURATION => Ok(None),
-            // Without an error the watcher would restart in a tight loop.
+            // Return an error, because otherwise the watcher would restart in a tight loop.
             Ok(None) => Err(BoxError::from("the API server closed a watch immediately")),
             Err(_) => Ok(Some((Frame::data(idle_watch_event()), None))),
         }

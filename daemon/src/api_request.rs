@@ -66,9 +66,9 @@ impl ApiError {
 
     /// Whether the server is unreachable or overloaded, so that writes to other objects would fail too.
     ///
-    /// A 500 or 504 status only counts if it includes `Retry-After`. A broken or slow webhook causes these statuses for
-    /// just the objects that it handles, and so does an object that is too large for etcd. A denial by a webhook never
-    /// counts, because the webhook can choose any status.
+    /// A 500 or 504 status only counts if it includes `Retry-After`. Without that header, the failure may affect only
+    /// some objects, for example if a webhook is broken or slow, or an object is too large for etcd. A denial by a
+    /// webhook never counts, because the webhook can choose any status.
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Unreachable(_) => true,

@@ -16,8 +16,8 @@ use decisions::Uptime;
 
 use crate::api_request::ApiError;
 
-/// This is enough to hide the API server's latency without overloading it. Each write needs its own connection, with
-/// 256 KiB of buffers.
+/// This many concurrent writes are enough to hide the API server's latency without overloading the server. Each write
+/// needs its own connection, with 256 KiB of buffers.
 pub(crate) const MAX_CONCURRENT_WRITES: usize = 16;
 
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(500);
@@ -46,7 +46,8 @@ pub struct Backoff {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryDelay {
     pub delay: Duration,
-    /// Whether this error hasn't occurred since the last success, and should therefore be logged.
+    /// Whether this is the first time that the error has occurred since the last success. Only the first occurrence is
+    /// logged.
     pub is_new_cause: bool,
 }
 

@@ -5,8 +5,8 @@ use std::error::Error;
 use kube::client::AuthError;
 use kube::core::Status;
 
-/// Joins an error and its causes into one message. A cause is skipped if the previous message already ends with it, as
-/// many libraries' messages do.
+/// Joins an error and its causes into one message. Many libraries already append the cause to their own message, so a
+/// cause is skipped if the previous message ends with it.
 pub fn describe_causes(error: &(dyn Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     for cause in std::iter::successors(Some(error), |&cause| cause.source()) {

@@ -118,12 +118,12 @@ impl ApiClientMetrics {
     }
 }
 
-/// Starts the HTTP servers, which run until the process exits. A process on the host network passes its `node_ip`, and
-/// with `None` the servers listen on all addresses by default. `client` is used to authorize requests for metrics. The
-/// caller's main loop must answer the returned state requests.
+/// Starts the HTTP servers, which run until the process exits. A process on the host network passes its `node_ip`. If
+/// that is `None`, the servers listen on all addresses by default. `client` is used to authorize requests for metrics.
+/// The caller's main loop must answer the returned state requests.
 ///
-/// # Errors
-/// Fails if a port is in use, or a listen address doesn't belong to this host. The error includes the address and port.
+/// # Errors Fails if a port is in use, or a listen address doesn't belong to this host. The error includes the address
+/// and port.
 pub async fn serve_http(
     listen: &ListenFlags,
     node_ip: Option<IpAddr>,

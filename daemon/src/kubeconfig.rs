@@ -89,8 +89,8 @@ fn normalize_user(user: &mut AuthInfo) {
         secret.take_if(|secret| secret.expose_secret().is_empty());
     }
 
-    // kube would send the token file's trailing newline, so pass the trimmed token instead. Files without extra
-    // whitespace are left to kube, which rereads them when the token is rotated.
+    // kube would send the token file's trailing newline, so pass the trimmed token instead. If the file has no extra
+    // whitespace, let kube read it, because kube rereads the file when the token is rotated.
     let token = user
         .token_file
         .as_ref()

@@ -13,7 +13,7 @@ use tower::BoxError;
 /// uses less than 50 MiB even if every object has the maximum size.
 pub(super) const MIN_PAGE_LIMIT: usize = 16;
 
-/// Parsing a page of this many Services takes about 2 MiB, which each worker thread's heap keeps afterwards.
+/// Parsing a page of this many Services takes about 2 MiB. Each worker thread's heap keeps that memory afterwards.
 const MAX_PAGE_LIMIT: usize = 200;
 
 /// A page that is larger than this is abandoned, unless it was requested with the minimum limit.
@@ -67,8 +67,8 @@ impl AdaptivePager {
 }
 
 /// Computes the next page limit from the size of the last page. It aims for half of [`MAX_PAGE_BYTES`], to leave room
-/// for larger objects. The limit can at most double, so that a few large objects among many small ones don't cause
-/// every page to be discarded.
+/// for larger objects. The limit can at most double each time. Otherwise, a few large objects among many small ones
+/// could cause every page to be discarded.
 fn next_page_limit(objects: usize, bytes: usize) -> usize {
     let limit = MAX_PAGE_BYTES / 2 * objects / bytes.max(1);
     limit.min(2 * objects).clamp(MIN_PAGE_LIMIT, MAX_PAGE_LIMIT)

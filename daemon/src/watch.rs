@@ -24,7 +24,7 @@ use crate::event_recorder::EventRecorder;
 use crate::paging::MIN_PAGE_LIMIT;
 use crate::parse_faults::ParseFaultLog;
 
-/// Allows only one list operation at a time, so that pages from several of them aren't in memory together.
+/// Allows only one list operation at a time, so that only one list's pages are in memory at once.
 static LISTING_LOCK: Semaphore = Semaphore::const_new(1);
 
 /// A watch is restarted with a new list request after this many failures without an event in between.
@@ -177,8 +177,8 @@ fn spawn_forwarder<K: WatchedKind, Input: Send + 'static>(
     });
 }
 
-/// Wraps kube's watcher, and restarts it if it gets stuck. On its own, the watcher only relists if its resourceVersion
-/// has expired.
+/// Wraps kube's watcher, and restarts it if it gets stuck. Without this wrapper, the watcher would only relist if its
+/// resourceVersion had expired.
 fn relisting_watcher<K: WatchedKind>(
     api: Api<K>,
     selector: WatchSelector,

@@ -117,7 +117,7 @@ pub enum AgentInput {
     IsolationProbeDone(BTreeMap<IpAddr, Mac>),
     /// The result of [`Effect::SolicitRouters`].
     PrefixesAdvertised(BTreeSet<LinkPrefix>),
-    /// Another node believed that this node was dead, and announced its VIPs during that time.
+    /// Another node believed that this node was dead, and announced this node's VIPs during that time.
     TakenOver,
     /// A peer reports the VIPs that it holds.
     HolderMessage(HolderMessage),
@@ -144,7 +144,7 @@ pub struct Agent {
     participation: ElectionParticipation,
     /// Detects IPv6 prefixes that routers have stopped advertising.
     stale_prefixes: StalePrefixDetector,
-    /// Keeps VIPs off this node if another program has mistaken one for the node IP.
+    /// Keeps VIPs off this node if the kubelet or the CNI plugin has mistaken a VIP for the node IP.
     identity: IdentityGuard,
     /// Decides which other nodes are candidates for VIPs, and which ones to probe.
     peers: PeerTracker,
@@ -343,7 +343,8 @@ impl Agent {
         }
         self.flush_effects(host).await;
 
-        // Send these requests last, because deferring an announcement above can make new requests due.
+        // Send the requests for the peers' VIP lists last, because deferring an announcement above can make new
+        // requests due.
         self.vips
             .holders
             .send_due_requests(self.ctx.now.uptime, &mut self.effects);
@@ -435,8 +436,8 @@ impl Agent {
         let Self { ctx, effects, .. } = self;
         ctx.metrics.record_reconcile("all");
 
-        // Adjust the snapshot to show which interfaces and subnets may carry VIPs, and which addresses the agent
-        // manages.
+        // Adjust the kernel snapshot so that it shows which interfaces and subnets may carry VIPs, and which addresses
+        // the agent manages.
         self.config_selector.add_fallback_interfaces(ctx, &mut kernel);
         self.vips.adopt_leftovers(ctx, &config, &mut kernel);
         self.stale_prefixes.deprecate_stale(ctx, &config, &mut kernel, effects);
@@ -589,7 +590,8 @@ impl Agent {
         !applied.is_empty()
     }
 
-    /// Updates the DSR table and the bypass, so that connections only go to live nodes and their Pods.
+    /// Updates the DSR table and the table that bypasses dead nodes' Pods, so that connections only go to live nodes
+    /// and their Pods.
     async fn update_dataplane(&mut self, host: &mut impl HostOperations, is_full_sync: bool) {
         let Self { ctx, effects, .. } = self;
         let changed = ctx.cluster.take_changed_services();

@@ -256,8 +256,8 @@ fn process_generation() -> u64 {
 }
 
 /// Returns the interfaces on which the kernel answers ARP requests for the addresses of other interfaces. That requires
-/// `arp_ignore` to be 0 both on the interface and in `all`. The result is empty unless kube-proxy runs in IPVS mode,
-/// because every full sync calls this and a node can have hundreds of interfaces.
+/// `arp_ignore` to be 0 both on the interface and in `all`. The result is empty unless kube-proxy runs in IPVS mode.
+/// That saves reading the settings of hundreds of interfaces in every full sync.
 fn arp_flux_interfaces() -> BTreeSet<String> {
     if if_nametoindex(IPVS_INTERFACE).is_err() {
         return BTreeSet::new();
@@ -428,8 +428,8 @@ impl HostOperations for LinuxHost<'_> {
 }
 
 impl LinuxHost<'_> {
-    /// Starts all watches. Only unreadable fields in EndpointSlices cause events here, because the allocator already
-    /// reports them for the other kinds.
+    /// Starts all watches. The agent only emits events about unreadable fields in EndpointSlices, because the allocator
+    /// already does so for the other kinds of object.
     fn spawn_api_watches(&self) {
         let inputs = &self.inputs;
         let namespace = self.settings.namespace.as_str();

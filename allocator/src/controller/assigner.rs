@@ -35,8 +35,8 @@ pub(super) struct AddressAssigner {
     without_address: BTreeSet<ServiceKey>,
     /// The Services whose status is written by another controller.
     foreign: BTreeSet<ServiceKey>,
-    /// The Services whose current addresses don't match one of their settings. They are retried when other Services
-    /// change, because that may remove the cause.
+    /// The Services that have a setting that their current addresses don't satisfy. They are retried when other
+    /// Services change, because that may remove the cause.
     unapplied: BTreeSet<ServiceKey>,
 }
 
@@ -45,7 +45,7 @@ impl AddressAssigner {
         &self.waiting
     }
 
-    /// Returns the Services to reconcile after other Services' addresses or claims have changed.
+    /// Returns the Services to reconcile after other Services' addresses, ports or sharing keys have changed.
     pub(super) fn services_to_retry(&self) -> impl Iterator<Item = &ServiceKey> {
         self.waiting.union(&self.unapplied)
     }
@@ -63,8 +63,8 @@ impl AddressAssigner {
     pub(super) fn adopt_addresses(&mut self, ctx: &mut Context, service: &KeyedService) -> Vec<ServiceKey> {
         let key = &service.key;
         let ownership = ownership_of(ctx, service);
-        // Don't mark addresses as adopted if this allocator assigned them, and another client has only removed the
-        // record.
+        // Don't mark addresses as adopted if this allocator assigned them, and another client has merely removed the
+        // status condition that records them.
         if let IngressOwnership::Adopted(addresses) = &ownership
             && (self.foreign.contains(key) || ctx.ledger.addresses_of(key) != addresses)
         {
@@ -79,8 +79,8 @@ impl AddressAssigner {
         };
         let is_foreign = ownership.has_foreign_entries();
         let was_foreign = set_membership(&mut self.foreign, key, is_foreign);
-        // If an address has disappeared from both the record and the status, keep it in the ledger so that it is
-        // written back.
+        // If another client has cleared the addresses from the Service's status, keep them in the ledger so that they
+        // are written back.
         if ownership == IngressOwnership::NoAddress && !was_foreign && !ctx.config.classes.excludes(service) {
             return Vec::new();
         }
@@ -102,8 +102,8 @@ impl AddressAssigner {
         conflicting
     }
 
-    /// Whether the status `entries` only look foreign because another client removed the allocator's record and
-    /// annotations. That is the case if they match the addresses in the ledger.
+    /// Whether the status `entries` are really the allocator's own, although another client has removed the allocator's
+    /// condition and annotations. That is the case if they match the addresses in the ledger.
     fn has_lost_record(&self, ctx: &Context, service: &KeyedService, entries: &[String]) -> bool {
         let assigned = ctx.ledger.addresses_of(&service.key);
         !self.foreign.contains(&service.key)
@@ -231,7 +231,7 @@ impl StatusPatchBuilder<'_> {
         };
         self.report_grant_warnings(request, grant, &condition);
 
-        // Only count and report new addresses, and not a restored status or a repeated write.
+        // Only count and report new addresses. A restored status or a repeated write doesn't count.
         if is_changed {
             let group = grant.groups.first().and_then(|name| self.ctx.ledger.group(name));
             let is_balanced = group.is_some_and(|group| group.balance_pools) && request.claim.sharing.is_none();
@@ -248,12 +248,12 @@ impl StatusPatchBuilder<'_> {
         Some(patch)
     }
 
-    /// Reports the Service's settings that the granted addresses don't match. Returns the condition to set for the
-    /// grant.
+    /// Reports the Service's settings that the granted addresses don't satisfy. Returns the condition to set on the
+    /// Service.
     fn report_unapplied(&mut self, request: &AddressRequest, grant: &AddressGrant) -> AllocatedCondition {
         let service = self.service;
-        // If this Service's sharing partners are on other addresses, keep retrying it. The mismatch is only reported
-        // once no partner is left on this Service's address.
+        // If other Services with the same sharing key have different addresses, keep retrying this Service. Only report
+        // the mismatch once none of them shares this Service's address.
         let ledger = &self.ctx.ledger;
         if request.pinned.is_empty()
             && ledger
@@ -291,8 +291,8 @@ impl StatusPatchBuilder<'_> {
             events.report_reverted_ip_mode(ctx, service, notices::ip_mode_changed(&unserved));
         }
 
-        // Skip the warning that the named groups were ignored if the static IPs are in those groups, or if an IPAM
-        // provider assigned them.
+        // Don't warn that the Service's named groups were ignored if its static IPs are in those groups, or came from
+        // an IPAM provider.
         let is_in_named_groups = BTreeSet::from_iter(&grant.groups) == BTreeSet::from_iter(&request.groups);
         let is_external = grant
             .groups
@@ -312,7 +312,8 @@ impl StatusPatchBuilder<'_> {
         }
     }
 
-    /// Emits an event for each contested address. `replacements` are the Service's new addresses.
+    /// Emits an event for each address that the Service should give up, because it is reserved or belongs to another
+    /// Service. `replacements` are the Service's new addresses.
     fn report_contested(&mut self, assignment: &AssignmentResult<'_>, replacements: &[IpAddr]) {
         let conflicts: Vec<_> = assignment
             .contested
@@ -322,12 +323,13 @@ impl StatusPatchBuilder<'_> {
         self.events.emit_each_once(self.ctx, self.service, &conflicts);
     }
 
-    /// Handles a refused request. With no replacement available, the Service keeps a contested address only if that
-    /// doesn't harm another Service.
+    /// Handles a refused request. If one of the Service's addresses is reserved or belongs to another Service, there is
+    /// no replacement for it. The Service keeps it only if that harms no other Service.
     fn refuse_assignment(&mut self, assignment: &AssignmentResult<'_>, refusal: &Refusal) -> Option<Value> {
         self.report_contested(assignment, &[]);
 
-        // A Service without a record must not adopt an address that another Service has recorded.
+        // A Service may only keep an address that another Service holds if the allocator has recorded a grant in its
+        // status.
         let is_recorded = Granted::read(self.service).is_some();
         let AssignmentResult { request, contested, .. } = assignment;
         let mut retained = self.held_addresses();
@@ -416,8 +418,8 @@ impl StatusPatchBuilder<'_> {
     }
 }
 
-/// Call this when a Service's addresses or claim change. It schedules a retry of the waiting Services, and of the
-/// Services that have the same sharing key but are on other addresses.
+/// Call this when a Service's addresses, ports or sharing key change. It schedules a retry of the waiting Services, and
+/// of the Services that have the same sharing key but are on other addresses.
 fn retry_partners(ctx: &mut Context, retried: &mut BTreeSet<ServiceKey>, key: &ServiceKey, claim: &AddressClaim) {
     let partners = ctx.ledger.partners_elsewhere(key, claim, ctx.ledger.addresses_of(key));
     retried.extend(partners.map(|(_, partner)| partner.clone()));

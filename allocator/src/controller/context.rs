@@ -47,8 +47,8 @@ pub(super) struct Context {
     pub(super) effects: Vec<Effect>,
     /// Whether the ledger contains the addresses of all existing Services. No address is assigned until it does.
     pub(super) is_synced: bool,
-    /// Whether to reconcile the waiting Services at the end of the step. Doing that once per step keeps a thousand
-    /// deletions from each reconciling a thousand waiting Services.
+    /// Whether to reconcile the waiting Services at the end of the step. This happens at most once per step. Otherwise,
+    /// a thousand deletions would reconcile every waiting Service a thousand times.
     pub(super) should_retry_waiting: bool,
 }
 
@@ -86,8 +86,8 @@ impl Context {
         self.should_retry_waiting = true;
     }
 
-    /// Describes the unreadable field in an object's spec, if it has one. Objects outside the installation namespace
-    /// are ignored anyway, so they return `None`.
+    /// Describes the unreadable field in an object's spec, if it has one. Returns `None` for objects outside the
+    /// installation namespace, which are ignored anyway.
     pub(super) fn spec_fault<K: Resource<DynamicType = ()>>(
         &self,
         store: &Store<K>,

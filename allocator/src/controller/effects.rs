@@ -68,8 +68,8 @@ pub enum ServiceWriteOutcome {
 pub enum PatchTarget {
     /// The addresses, conditions and annotations. They are written with a JSON merge patch (RFC 7386).
     Status,
-    /// The allocator's finalizers. They are written with a strategic merge patch, which leaves other finalizers alone,
-    /// so those don't need to be cached.
+    /// The allocator's finalizers. They are written with a strategic merge patch. That leaves other controllers'
+    /// finalizers alone, so the cache doesn't need to store them.
     Finalizers,
 }
 

@@ -41,9 +41,9 @@ pub(super) struct ForeignHostTracker {
 }
 
 impl ForeignHostTracker {
-    /// Quarantines each of a Service's new addresses that has a conflict, and ends the quarantine of its other
-    /// addresses. A static IP or an address that has already served traffic is never replaced, because only the
-    /// Service's owner can make that choice. Most shared addresses aren't replaced either.
+    /// Quarantines each newly assigned address of a Service if a foreign host uses it, and ends the quarantine of the
+    /// Service's other addresses. A static IP or an address that has already served traffic is never replaced, because
+    /// only the Service's owner can make that choice. Most shared addresses aren't replaced either.
     pub(super) fn apply_reports(
         &mut self,
         ctx: &mut Context,

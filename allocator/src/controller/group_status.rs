@@ -120,8 +120,8 @@ impl GroupStatusWriter {
         }
     }
 
-    /// Returns the warning for a ServiceGroup that is in use but has no routing daemon. The warning is debounced,
-    /// unless it is already in the status.
+    /// Returns the warning for a ServiceGroup that has routed VIPs although no agent has found a routing daemon. The
+    /// warning is debounced, unless it is already in the status.
     fn check_routing_daemon(
         &mut self,
         ctx: &Context,

@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct HistoryRecorder {
     pub(super) entries: AddressHistory,
-    /// Segments that have been read, but can't be loaded until the initial sync is complete.
+    /// The history segments that have been read, but can't be loaded until the initial sync is complete.
     unloaded: Option<Vec<StoredSegment>>,
     is_writing: bool,
     is_failure_logged: bool,

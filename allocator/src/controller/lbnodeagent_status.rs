@@ -19,7 +19,8 @@ use super::node_tracker::NodeTracker;
 use super::packed_service::strip_metadata;
 use super::status_writes::StatusWriteTracker;
 
-/// How long the nodes get to report a problem with a new LBNodeAgent generation before it counts as ready.
+/// How long to wait for nodes to report problems after an LBNodeAgent's spec has changed. The LBNodeAgent only counts
+/// as ready after that.
 const REPORT_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]

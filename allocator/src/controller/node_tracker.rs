@@ -17,8 +17,8 @@ use super::context::Context;
 use super::name_tracker::ObjectNameTracker;
 use super::timer_key::TimerKey;
 
-/// The minimum time between reconciles of all Services that are caused by subnet changes. Nothing limits how often a
-/// node can report different subnets.
+/// A change to the nodes' subnets reconciles all Services, but at most once in this interval. Nothing limits how often
+/// a node can report different subnets.
 const MIN_RECONCILE_ALL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a starting allocator waits for the LBNodes, which list addresses that must be reserved. After that, it
@@ -86,8 +86,8 @@ impl NodeTracker {
         let gateways = report.as_ref().map(NodeReport::gateways).unwrap_or_default();
         ctx.ledger.reserved_mut().set_gateways(node, gateways.to_vec());
         for ip in report.iter().flat_map(NodeReport::api_addresses) {
-            // If a Service holds the control-plane VIP, reconcile explicitly. The address may have come from an IPAM
-            // provider, in which case reserving it doesn't change any pool.
+            // If a Service holds the control-plane VIP, schedule a reconcile explicitly. The address may have come from
+            // an IPAM provider, in which case reserving it doesn't change any pool.
             if ctx.ledger.reserved_mut().add_api_address(node, *ip) && ctx.ledger.holder_count(*ip) > 0 {
                 ctx.timers.set_if_earlier(TimerKey::ReconcileAll, now);
             }
@@ -116,8 +116,8 @@ impl NodeTracker {
         ctx.config.has_agents && !self.lbnodes.is_synced && ctx.now.uptime.since_start() < LBNODE_SYNC_TIMEOUT
     }
 
-    /// Starts using the nodes' reports once all LBNodes and all Services' addresses are known. Returns true only in the
-    /// call that makes this transition.
+    /// Starts using the nodes' reports once all LBNodes and all Services' addresses are known. Returns true only the
+    /// first time that this condition is met.
     pub(super) fn try_finish_initial_sync(&mut self, ctx: &Context) -> bool {
         let is_due = ctx.is_synced && self.lbnodes.is_synced && !self.reports.is_synced();
         if is_due {
@@ -138,7 +138,7 @@ impl NodeTracker {
         is_awaited.then_some(remaining)
     }
 
-    /// Counts the subnets of the nodes that may announce a ServiceGroup's VIPs. There are no votes before the initial
+    /// Counts the subnets of the nodes that may announce a ServiceGroup's VIPs. The result is empty before the initial
     /// sync, because a partial list of LBNodes could give the wrong majority.
     pub(super) fn subnet_votes(&self, ctx: &Context, group: &Group) -> SubnetVotes {
         let is_selected = |labels| group.nodes.selector.iter().all(|selector| selector.matches(labels));

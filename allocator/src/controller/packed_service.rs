@@ -43,7 +43,7 @@ impl PackedService {
     }
 }
 
-/// Roughly how many bytes a Service's JSON grows by when it gets its address, annotations and conditions.
+/// Roughly how many bytes are added to a Service's JSON when it gets its address, annotations and conditions.
 const GROWTH_RESERVE_BYTES: usize = 640;
 /// Sizes are rounded up to a multiple of this, so that the memory allocator can reuse freed blocks.
 const SIZE_CLASS_BYTES: usize = 256;

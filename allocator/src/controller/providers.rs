@@ -196,8 +196,8 @@ impl ProviderReconciler {
         self.backoffs.record_failure(ctx, call, error);
     }
 
-    /// Adds the addresses in a response to the Service's account. If one of them can't be used, or one is missing,
-    /// returns the reason.
+    /// Records the addresses in a provider's response as allocated to the Service. If an address is unusable or
+    /// missing, returns the reason.
     fn accept_response(
         &self,
         ctx: &mut Context,
@@ -227,8 +227,9 @@ impl ProviderReconciler {
         unusable.or_else(|| Some(self.provider_refusal(group, response.missing?)))
     }
 
-    /// Releases the addresses that a Service no longer needs, and confirms adopted ones with their provider. Returns a
-    /// patch if the Service's finalizers must change. `service` is `None` if it was deleted.
+    /// Releases the addresses that a Service no longer needs, and asks the provider to confirm the addresses that were
+    /// adopted from the Service's status. Returns a patch if the Service's finalizers must change. `service` is `None`
+    /// if it was deleted.
     pub(super) fn reconcile_accounts(
         &mut self,
         ctx: &mut Context,
@@ -346,7 +347,8 @@ impl ProviderReconciler {
         }
     }
 
-    /// Forgets a deleted Service, but keeps its calls and backoffs.
+    /// Forgets a deleted Service. Its provider calls and their backoffs are kept, because its addresses must still be
+    /// released.
     pub(super) fn forget(&mut self, key: &ServiceKey) {
         self.awaited.remove(key);
         self.last_requests.remove(key);
@@ -377,8 +379,8 @@ pub(super) fn clear_call_error(ctx: &mut Context, call: &ProviderCallKey) {
     }
 }
 
-/// Reports that addresses can't be released because their ServiceGroup has no provider. The addresses are abandoned,
-/// unless the group still exists and is only invalid, since it may be fixed.
+/// Reports that addresses can't be released because their ServiceGroup has no provider. If the group exists but is
+/// invalid, the addresses are kept in case it gets fixed. Otherwise they are abandoned.
 fn release_without_provider(
     ctx: &mut Context,
     events: &mut ServiceEventEmitter,
@@ -398,7 +400,7 @@ fn release_without_provider(
     }
 }
 
-/// Returns the ServiceGroups whose providers have an account for this Service.
+/// Returns the ServiceGroups whose IPAM providers may hold addresses for this Service.
 fn account_groups(ctx: &Context, key: &ServiceKey) -> Vec<String> {
     ctx.ledger.offers().groups(key).map(ToOwned::to_owned).collect()
 }

@@ -1,8 +1,8 @@
 //! Rate-limits writes to Services whose annotations, status or finalizers another client keeps reverting.
 //!
-//! A *repair* is a write that has the same result as the previous one, or that restores the same address record.
-//! Restoring a record makes the agents announce the VIP again, which leads to another write. Once repairs are being
-//! delayed, that write is delayed too. Any other write contains new information, and is never delayed.
+//! A *repair* is a write that has the same result as the previous one, or that restores the status condition recording
+//! the Service's addresses. When that condition is restored, the agents announce the VIP again, and writing their
+//! reports counts as a repair too. All other writes contain new information, and are never delayed.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -21,9 +21,10 @@ use super::service_cache::KeyedService;
 use super::service_events::REPEAT_INTERVAL;
 use super::timer_key::TimerKey;
 
-/// How many repairs in a series are made without delay. This allows for a script that edits a Service several times.
+/// How many times in quick succession a reverted write is repeated without delay. This allows for a script that edits a
+/// Service several times.
 const IMMEDIATE_REPAIRS: usize = 12;
-/// The delay before each further repair. The last value applies from then on.
+/// The delays before further repairs, once the immediate ones are used up. The last delay applies to all later repairs.
 const REPAIR_DELAY_SECONDS: [u64; 4] = [1, 4, 16, 60];
 /// A series of repairs ends if none has been needed for this long.
 const SERIES_TIMEOUT: Duration = Duration::from_mins(3);
@@ -31,8 +32,8 @@ const TARGETS: [PatchTarget; 2] = [PatchTarget::Status, PatchTarget::Finalizers]
 
 #[derive(Debug, Default)]
 pub(super) struct RepairLimiter {
-    /// A digest of each last successful write, keyed by [`slot_of`]. Every Service has an entry, so entries must be
-    /// small.
+    /// A digest of the last successful write to each Service, keyed by [`slot_of`]. Every Service has an entry, so
+    /// entries must be small.
     written: HashMap<u64, WriteDigest>,
     in_flight: HashMap<ServiceKey, PendingWrite>,
     series: HashMap<ServiceKey, RepairSeries>,
@@ -52,8 +53,8 @@ struct PendingWrite {
     slot: u64,
     digest: WriteDigest,
     is_repair: bool,
-    /// Whether the write restores the record of VIPs that the agents have withdrawn, which will make them announce the
-    /// VIPs again.
+    /// Whether the write restores the condition that records the Service's VIPs. The agents have withdrawn those VIPs,
+    /// and will then announce them again.
     causes_report: bool,
 }
 
@@ -68,8 +69,8 @@ struct RepairSeries {
 }
 
 impl RepairLimiter {
-    /// Returns the patch if it may be written now. If it is a repair that has to wait, returns `None` and schedules
-    /// another reconcile.
+    /// Returns the patch if it may be written now. If it repeats a write that another client keeps reverting, it may
+    /// have to wait. In that case, this returns `None` and schedules another reconcile.
     pub(super) fn admit_patch(
         &mut self,
         ctx: &mut Context,
@@ -87,8 +88,8 @@ impl RepairLimiter {
             },
         };
 
-        // Agents withdraw a VIP that has lost its record, so a change in their reports isn't new information in that
-        // case.
+        // Agents withdraw a VIP if the condition that records it is removed. In that case, a change in their reports
+        // isn't new information.
         let has_record = record::condition(service, record::GRANTED).is_some();
         let last = self.written.get(&slot).filter(|last| last.decision == digest.decision);
         let expects_report = self.series.get(key).is_some_and(|series| series.expects_report);
@@ -152,7 +153,7 @@ impl RepairLimiter {
         }
     }
 
-    /// Whether the limiter's only state is the last write to each of `services`.
+    /// Whether the limiter remembers nothing except the last write to each of `services`.
     pub(super) fn is_idle(&self, services: impl Iterator<Item = ServiceKey>) -> bool {
         let slots = services.flat_map(|key| TARGETS.map(|target| slot_of(&key, target)));
         let known = slots.filter(|slot| self.written.contains_key(slot));

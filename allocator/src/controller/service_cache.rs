@@ -31,8 +31,8 @@ impl Deref for KeyedService {
 #[derive(Default)]
 pub(super) struct ServiceCache {
     store: Store<SlimService, PackedService>,
-    /// The timestamp of each address record that is older than its Service's status. A stale record is ignored until a
-    /// new one is written.
+    /// The Services whose status is newer than the condition that records their addresses, each with that condition's
+    /// timestamp. A stale condition is ignored until a new one is written.
     stale_records: HashMap<ServiceKey, Time>,
 }
 
@@ -54,7 +54,8 @@ impl ServiceCache {
         self.store.get(&(key.namespace.clone(), key.name.clone()))
     }
 
-    /// Unpacks a Service. If its address record is stale, the record is hidden.
+    /// Unpacks a Service. If the status condition that records its addresses is stale, the returned copy has that
+    /// condition set to `False`.
     pub(super) fn get(&self, key: &ServiceKey) -> Option<KeyedService> {
         let mut object = self.get_packed(key)?.unpack()?;
         let key = key.clone();
@@ -82,8 +83,8 @@ impl ServiceCache {
         keys
     }
 
-    /// Finds the address records that are stale because the cluster was rolled back to a release that doesn't update
-    /// them.
+    /// Finds the Services on which the condition that records their addresses is stale. This happens after a rollback
+    /// to a release that doesn't update the condition.
     pub(super) fn find_stale_records(&mut self, ledger: &Ledger, keys: &[ServiceKey]) {
         for key in keys {
             if let Some(time) = self.get(key).and_then(|service| stale_record_time(&service, ledger)) {
@@ -96,7 +97,7 @@ impl ServiceCache {
         }
     }
 
-    /// Stops treating a Service's record as stale once a new one has been written.
+    /// Stops treating the condition that records a Service's addresses as stale, once a new one has been written.
     pub(super) fn clear_stale_record(&mut self, service: &KeyedService) {
         if self.stale_records.contains_key(&service.key) && Granted::read(service).is_some() {
             self.forget(&service.key);

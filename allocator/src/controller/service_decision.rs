@@ -34,7 +34,8 @@ pub(super) enum ServiceDecision<'a> {
     YieldToForeign,
     /// The Service's request is invalid. It keeps its current addresses.
     RefuseInvalid(&'a Refusal),
-    /// The Service could get an address now, but waits until [`GROUP_WAIT`] ends in case it can get its former one.
+    /// The Service could get an address now, but waits for up to [`GROUP_WAIT`], because the ServiceGroup with its
+    /// former address may still be created.
     AwaitGroups,
     CallProvider(ProviderRequest<'a>),
     Assign(Box<AssignmentResult<'a>>),
@@ -71,8 +72,8 @@ impl ServiceDecision<'_> {
     }
 }
 
-/// `is_foreign` says whether another controller writes the Service's status, and `is_waiting` whether the previous
-/// decision left the Service waiting.
+/// Decides what to do with a Service. `is_foreign` says whether another controller writes its status. `is_waiting` says
+/// whether the previous decision left it waiting.
 pub(super) fn decide_service<'a>(
     ctx: &Context,
     service: &KeyedService,
@@ -125,8 +126,8 @@ pub(super) fn regains_former_address(ctx: &Context, service: &Service) -> bool {
     grant.is_ok_and(|grant| request.former.iter().any(|ip| grant.addresses.contains(ip)))
 }
 
-/// Decides the addresses for a valid request. A contested address is replaced in a single PATCH, so that the Service is
-/// never left without an address.
+/// Decides the addresses for a valid request. An address that is reserved or belongs to another Service is replaced in
+/// a single PATCH, so that the Service is never left without an address.
 fn decide_request<'a>(ctx: &Context, request: &'a AddressRequest) -> ServiceDecision<'a> {
     let contested = ctx.ledger.contested_addresses(&request.service, &request.claim);
     let mut current = ctx.ledger.addresses_of(&request.service).to_vec();
@@ -152,8 +153,8 @@ pub(super) fn is_finalizing(service: &Service) -> bool {
     service.metadata.deletion_timestamp.is_some() && reservation_groups(service).next().is_some()
 }
 
-/// Whether the Service belongs to another installation in this cluster. Its status must name that installation, and
-/// this one must not serve its class.
+/// Whether the Service belongs to another installation in this cluster. That is the case if the Service's status names
+/// another installation, and this allocator doesn't serve the Service's class.
 pub(super) fn is_of_other_installation(ctx: &Context, service: &Service) -> bool {
     let is_served = is_load_balancer(service) && ctx.config.classes.serves(class::of(service));
     !is_served && class::serving_namespace(service).is_some_and(|namespace| namespace != ctx.config.namespace)

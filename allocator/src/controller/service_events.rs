@@ -34,8 +34,8 @@ const UNANNOUNCED_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceEventEmitter {
-    /// Whether the initial reconcile of all Services is still running. The previous allocator has already reported the
-    /// problems that it finds.
+    /// Whether the initial reconcile of all Services, including its queued writes, is still running. Some warnings
+    /// aren't emitted during this time, because the previous allocator has already reported them.
     pub(super) is_starting: bool,
     /// For each Service, the most recent events with each reason.
     emitted: HashMap<ServiceKey, Vec<Notice>>,
@@ -154,8 +154,8 @@ impl ServiceEventEmitter {
         for notice in notices {
             ctx.emit_event(service, notice);
         }
-        // Allow a later refusal to be reported again. If the request is only partly met, its condition prevents a
-        // duplicate event.
+        // Allow a later refusal to be reported again. If the request is only partly met, the Service's condition
+        // already shows the refusal, which prevents a duplicate event.
         self.reset_reason(key, Reason::AllocationFailed);
     }
 
@@ -262,7 +262,7 @@ pub(super) fn log_and_emit(ctx: &mut Context, service: &KeyedService, notice: No
     ctx.emit_event(&service.object, notice);
 }
 
-/// If a Service's condition is `False`, returns when it became so.
+/// Returns when a Service's condition became `False`, or `None` if it isn't `False`.
 fn condition_false_since(service: &Service, type_: &str) -> Option<Timestamp> {
     let condition = record::condition(service, type_).filter(|condition| condition.status == "False")?;
     Some(condition.last_transition_time.0)

@@ -1,5 +1,5 @@
-//! Schedules writes to Services. Many Services can be written concurrently, but each has at most one PATCH in flight.
-//! Failed writes and repeated repairs are retried with backoff.
+//! Schedules writes to Services. Many Services can be written concurrently, but each has at most one PATCH in flight. A
+//! write is retried with backoff if it fails, or if another client keeps reverting it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -61,7 +61,8 @@ impl ServiceWriter {
         !self.queue.is_empty()
     }
 
-    /// Starts writing `patch`, unless it is `None` or is a repair that has to wait.
+    /// Starts writing `patch`. Does nothing if it is `None`, or if it has to wait because another client keeps
+    /// reverting it.
     pub(super) fn write(
         &mut self,
         ctx: &mut Context,

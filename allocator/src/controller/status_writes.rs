@@ -22,8 +22,8 @@ impl<Status: Clone> StatusWriteTracker<Status> {
         self.written.get(key)
     }
 
-    /// Records the start of a write and returns `true`. If the limiter doesn't allow the write yet, it requests a retry
-    /// and returns `false`.
+    /// Records the start of a write and returns `true`. If the limiter doesn't allow the write yet, this requests a
+    /// retry and returns `false`.
     pub(super) fn try_begin(&mut self, ctx: &Context, key: &ObjectKey, status: &Status) -> bool {
         match self.limiter.readiness(key, ctx.now.uptime) {
             WriteReadiness::After(delay) => self.request_retry(delay),

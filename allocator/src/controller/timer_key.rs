@@ -23,7 +23,7 @@ pub(super) enum TimerKey {
     ReconcileAll,
     /// The grace period for an old IPv6 prefix has ended.
     ExpireOldPrefix,
-    /// The Service's events are about to expire, and must be repeated.
+    /// The Service's events are about to expire, and must be emitted again.
     RepeatEvents(ServiceKey),
     RetryProviderCall(ProviderCallKey),
     EndQuarantine(IpAddr),

@@ -31,8 +31,8 @@ use super::{
 /// with the IPs of all nodes.
 const MAX_CONFLICT_SWAPS: usize = 256;
 
-/// The fake Service that temporarily holds the addresses to avoid. Its name contains a dot, so it can't match a real
-/// Service.
+/// A fake Service to which unwanted addresses are temporarily allocated, so that the provider offers different ones.
+/// Its name contains a dot, so it can't match a real Service.
 fn placeholder_service() -> ServiceKey {
     ServiceKey::new("host", "outside.cluster")
 }
@@ -118,8 +118,8 @@ impl GrpcClient {
                 };
                 match self.send_allocate(&placeholder_query).await {
                     Err(error) if error.is_unanswered() => return Err(error),
-                    // If the provider refuses, a concurrent request has probably taken the address, which works just as
-                    // well.
+                    // If the provider refuses, a concurrent request has probably taken the address. Either way, it
+                    // shouldn't be offered again.
                     _ => skipped.insert(ip),
                 };
             }
@@ -179,7 +179,7 @@ impl GrpcClient {
     }
 
     pub async fn fetch_stats(&self, pool: &str) -> Result<IpamStats, IpamError> {
-        // A previous allocator may have crashed while the placeholder held addresses.
+        // Release the placeholder Service's addresses, in case a previous allocator crashed before it could do so.
         self.release_placeholder(&mut *self.clean_pools.lock().await, pool)
             .await;
 

@@ -81,7 +81,7 @@ impl NetboxCredentials {
         Self { url, ..self }
     }
 
-    /// If these credentials can't be used with `url`, returns the reason.
+    /// Returns the reason why these credentials can't be used with `url`, or `None` if they can.
     pub(crate) fn validate_for_url(&self, url: &str) -> Option<GroupError> {
         let normalize = |url: &str| Url::parse(&format!("{}/", url.trim_end_matches('/'))).ok();
         let is_other = !self.url.is_empty() && (normalize(url).is_none() || normalize(url) != normalize(&self.url));
@@ -163,11 +163,11 @@ impl NetboxClient {
         }
     }
 
-    /// Allocates addresses for a Service. It reuses addresses that already have the Service's mark, and otherwise takes
-    /// the first free ones.
+    /// Allocates addresses for a Service. Addresses whose NetBox description already names the Service are reused.
+    /// Otherwise the first free ones are taken.
     ///
-    /// # Errors
-    /// Fails if a request fails or the pool is exhausted. Any addresses that were already allocated keep their mark.
+    /// # Errors Fails if a request fails or the pool is exhausted. Any addresses that were already allocated stay
+    /// allocated to the Service.
     pub async fn allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
         let mark = service_mark(&query.service);
         let is_explicit = matches!(query.requested, RequestedAddresses::Explicit(_));
@@ -212,10 +212,9 @@ impl NetboxClient {
         }
     }
 
-    /// Removes a Service's mark from one or all of its addresses.
+    /// Removes a Service's name from the NetBox description of one or all of its addresses.
     ///
-    /// # Errors
-    /// Fails if a request fails.
+    /// # Errors Fails if a request fails.
     pub async fn release(&self, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
         let mark = service_mark(service);
         for entry in self.find_marked(&mark).await? {
@@ -269,8 +268,8 @@ impl NetboxClient {
         }
     }
 
-    /// Adds a mark to an address that a Service already uses but that has none. PureLB didn't mark the addresses that
-    /// it allocated.
+    /// Adds the Service's name (`mark`) to the description of an address that it already uses, if the description names
+    /// no Service. PureLB didn't record the Service there.
     async fn adopt_unmarked(&self, wanted: &WantedAddress, mark: &str) -> Result<Option<IpAddr>, IpamError> {
         let predicate = |entry: &AddressEntry| wanted.matches_entry(entry) && !has_service_mark(&entry.description);
         for status in [STATUS_ACTIVE, STATUS_RESERVED] {
@@ -283,7 +282,8 @@ impl NetboxClient {
         Ok(None)
     }
 
-    /// Adds a mark to an address that other Services with the same sharing key already use.
+    /// Adds the Service's name (`mark`) to the description of an address that other Services with the same sharing key
+    /// already use.
     async fn join_shared_ip(
         &self,
         query: &IpamQuery,
@@ -438,8 +438,8 @@ pub fn parse_response<T: DeserializeOwned>(url: &str, status: StatusCode, body: 
     }
 }
 
-/// Extracts the error message from a NetBox response such as `{"detail": "Invalid token"}`, or from the first field of
-/// one such as `{"tenant": ["Select a valid choice."]}`.
+/// Extracts the error message from a NetBox response such as `{"detail": "Invalid token"}`. If the response lists
+/// errors by field, as in `{"tenant": ["Select a valid choice."]}`, the first field's error is used.
 fn error_detail(fields: &Map<String, Value>) -> Option<String> {
     if let Some(text) = fields.get("detail").and_then(Value::as_str) {
         return Some(sanitize_provider_text(text));
@@ -492,17 +492,16 @@ pub fn service_mark(service: &ServiceKey) -> String {
     format!("[{service}]")
 }
 
-/// Whether a description contains the mark of any Service.
+/// Whether a description contains the `[namespace/name]` mark of any Service.
 pub fn has_service_mark(description: &str) -> bool {
     description
         .split_whitespace()
         .any(|word| word.starts_with('[') && word.ends_with(']') && word.contains('/'))
 }
 
-/// Appends a mark to a description.
+/// Appends a Service's `[namespace/name]` mark to a description.
 ///
-/// # Errors
-/// Fails if the description would exceed NetBox's length limit.
+/// # Errors Fails if the description would exceed NetBox's length limit.
 pub fn add_mark(description: &str, mark: &str) -> Result<String, IpamError> {
     let marked = format!("{description} {mark}").trim_start().to_owned();
     if marked.chars().count() <= MAX_DESCRIPTION_CHARS {

@@ -137,8 +137,8 @@ impl IpamProvider {
     }
 }
 
-/// Decides what to release after an invalid response. That is everything that the provider holds for the Service,
-/// unless some of it is in use, in which case only the other returned addresses are released.
+/// Decides what to release after an invalid response. If the Service uses none of the provider's addresses, everything
+/// that the provider holds for it is released. Otherwise only the unused addresses in the response are released.
 fn addresses_to_release(addresses: &[String], in_use: &[IpAddr]) -> Vec<ReleaseTarget> {
     if in_use.is_empty() {
         return vec![ReleaseTarget::All];

@@ -13,8 +13,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 /// Replaces an LBNode's problems with one that says that its agent is down, unless the status has been renewed since
-/// `renewed`. The whole status is applied under the agent's field manager. The next write by an agent of any version
-/// therefore clears the problem, even if no allocator is running.
+/// `renewed`. The whole status is applied under the agent's field manager. As a result, the next status that an agent
+/// of any version writes clears the problem, even if no allocator is running.
 pub(super) async fn mark_agent_down(client: &Client, key: &ObjectKey, renewed: Timestamp) -> Result<(), ApiError> {
     let requests = Request::new(LBNode::url_path(&(), Some(&key.0)));
     let mut stored: Value = daemon::send_request(client, requests.get_subresource("status", &key.1)).await?;

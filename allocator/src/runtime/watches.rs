@@ -31,8 +31,8 @@ pub(super) fn spawn_watches(
         Input::Node(to_named_event(event, |node| (from_node(node), node.labels().clone())))
     });
 
-    // Watch only the slice that the API server writes. Users can write the other slices in this namespace, so those
-    // can't be trusted.
+    // Watch only the EndpointSlice that the API server writes. Users can write the other slices in this namespace, so
+    // those can't be trusted.
     let api_server_slice = WatchSelector {
         fields: Some("metadata.name=kubernetes"),
         ..all

@@ -34,14 +34,14 @@ const DEFENSE_ANNOUNCEMENT: AnnounceSchedule = AnnounceSchedule {
     count: 1,
     interval: Duration::ZERO,
 };
-/// After a change, the agent waits this long before it probes the addresses that Services will be assigned next.
+/// After a change, the agent waits this long before it probes the addresses that the allocator will assign next.
 const UPCOMING_PROBE_DELAY: Duration = Duration::from_millis(100);
 
-/// The maximum number of consecutive claims from an unreachable node that this node answers by reannouncing the VIP.
-/// Without a limit, two nodes that consider each other dead would take turns announcing it forever. They reach this
-/// limit in about three seconds.
+/// If an unreachable node announces one of this node's VIPs, this node responds by reannouncing it, but at most this
+/// many times in a row. Without a limit, two nodes that consider each other dead would take turns announcing the VIP
+/// forever. They reach this limit in about three seconds.
 const MAX_DEFENSES: u32 = 30;
-/// The defense count is reset after this long without a defense.
+/// The count of defensive reannouncements is reset after this long without one.
 const DEFENSE_PAUSE: Duration = Duration::from_secs(5);
 
 /// A node in this state counts as having no agent.
@@ -56,7 +56,7 @@ pub(super) struct ConflictTracker {
     known_hosts: KnownHosts,
     /// The hosts that also use one of this node's VIPs, as reported in the LBNode.
     duplicates: BTreeMap<LinkAddress, DuplicateHost>,
-    /// The addresses that are being probed only to identify a host that has claimed them.
+    /// The addresses that are being probed only to identify a host that has announced them.
     claim_checks: BTreeSet<LinkAddress>,
     /// For each running probe, the nodes that were known when it started. An agent can reply to the probe and then
     /// leave the gossip before the probe ends.
@@ -66,8 +66,8 @@ pub(super) struct ConflictTracker {
 #[derive(Clone, Copy, Debug)]
 struct DuplicateHost {
     mac: Mac,
-    /// Whether the host has answered a routine probe. Some hosts only send gratuitous ARP, so an unanswered probe
-    /// doesn't show that they are gone.
+    /// Whether the host has answered a routine probe. Some hosts send gratuitous ARP but never answer probes, so their
+    /// silence doesn't show that they are gone.
     answers_probes: bool,
 }
 
@@ -129,8 +129,8 @@ impl KnownNodes {
         nodes
     }
 
-    /// Classifies the host that answered for `ip`. A published MAC address is enough to identify a node, because the
-    /// node may be cut off before it can also answer for its node IP.
+    /// Classifies the host that answered for `ip`. A MAC address that a node has gossiped is enough to identify that
+    /// node. A reply for its node IP isn't required, because the node may be cut off before it can send one.
     fn identify(&self, ip: IpAddr, host: &AnsweringHost) -> HostKind {
         let by_address = match host.node_address {
             Some(address) if self.agent_addresses.contains(&address) => HostKind::Agent,
@@ -138,7 +138,7 @@ impl KnownNodes {
             None => HostKind::Foreign,
         };
 
-        // If the VIP is some node's own IP, that is a real conflict, so don't excuse the reply because of its MAC
+        // If the VIP is some node's own IP, that is a real conflict, even if the reply came from a known node's MAC
         // address.
         let by_mac = self.macs.get(&host.mac).filter(|_| !self.own_addresses.contains(&ip));
         by_mac.map_or(by_address, |kind| by_address.min(*kind))
@@ -182,7 +182,7 @@ impl ConflictTracker {
     /// detector.
     ///
     /// Another node only counts as a duplicate after it has answered two consecutive probes. When a split brain heals,
-    /// it still has the VIP for a moment until it rejoins the gossip.
+    /// the other node briefly keeps the VIP until it rejoins the gossip.
     fn record_duplicate(&mut self, address: LinkAddress, answer: Option<(Mac, HostKind)>) {
         let is_claim = self.claim_checks.remove(&address);
         let has_answered_before = self.duplicates.get(&address).is_some_and(|host| host.answers_probes);
@@ -220,13 +220,13 @@ impl ConflictTracker {
         self.start_probe(ctx, due, BTreeMap::new(), last_sync, effects);
     }
 
-    /// Schedules a probe of the addresses that Services will be assigned next, since those may have changed.
+    /// Schedules a probe of the addresses that the allocator will assign next. Call this when they may have changed.
     pub(super) fn schedule_upcoming_probe(&mut self, now: Uptime) {
         let soon = now + UPCOMING_PROBE_DELAY;
         self.upcoming_probe_at = Some(self.upcoming_probe_at.map_or(soon, |at| at.min(soon)));
     }
 
-    /// Reannounces a VIP because it was claimed by a node that can't serve it.
+    /// Reannounces a VIP after a node that can't serve it has announced it.
     pub(super) fn defend(&mut self, now: Uptime, target: AnnounceTarget, effects: &mut EffectQueue) {
         let defenses = self.defenses.entry(target.ip).or_default();
         if now >= defenses.expires_at {
@@ -324,8 +324,8 @@ impl ConflictTracker {
             .iter()
             .filter(|(name, _)| *name != ctx.node_name());
         let peer_ips = peers.flat_map(|(_, peer)| peer.addresses.iter().map(ipnet::IpNet::addr));
-        // A Node's status can list a VIP among its addresses. Leave those out, so that the VIP's previous owner isn't
-        // mistaken for a foreign host.
+        // A Node's status can list a VIP among its addresses. Leave such VIPs out of the node IPs, so that a VIP's
+        // previous owner isn't mistaken for a foreign host.
         let services = ctx.cluster.managed_services();
         let node_ips = ctx.peers.values().flatten().filter(|ip| !services.has_vip(**ip));
         probe.node_addresses = peer_ips.chain(node_ips.copied()).collect();
@@ -361,7 +361,7 @@ fn conflicting_hosts(
         let is_conflict = match kind {
             HostKind::Agent => false,
             // With kube-proxy in IPVS mode and without strict ARP, every node answers ARP for every VIP. If this node
-            // does, assume that the other node is configured the same way.
+            // behaves that way, assume that the other node is configured the same way.
             HostKind::AgentlessNode => ip.is_ipv6() || ctx.peer_view.arp_flux_interfaces.is_empty(),
             HostKind::Foreign => true,
         };

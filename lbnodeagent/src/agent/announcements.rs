@@ -56,9 +56,9 @@ impl VipAnnouncements {
         let local: AnnouncedVips = plan.placements.iter().filter_map(to_target).collect();
         let moved = self.update_local(scope, local.clone(), effects);
 
-        // Don't announce on a blocked link, where this node hears no other host. That would attract clients away from
-        // the node that has taken over. A changed MAC address is announced anyway, because a failed bond port may be
-        // the reason that the link is blocked.
+        // Don't announce on a link where this node hears no other host. That would attract clients away from the node
+        // that has taken over. A changed MAC address is announced anyway, because a failed bond port may be the reason
+        // that the link is silent.
         let is_added = |link, ip| added.contains(&(link, ip)) && !last_sync.blocked_links.contains(&link);
         let is_new = |target: &&AnnounceTarget| moved.contains(&target.ip) || is_added(target.link, target.ip);
         for target in local.values().filter(is_new) {
@@ -97,8 +97,8 @@ impl VipAnnouncements {
         moved
     }
 
-    /// Requests a reannouncement of all local VIPs. Each standby repeats its notice many times per second, so only the
-    /// first notice is logged.
+    /// Handles a peer's notice that it took over this node's VIPs, by reannouncing all local VIPs. Each peer repeats
+    /// its notice many times per second, so only the first notice is logged.
     pub(super) fn handle_takeover_notice(&self, effects: &mut EffectQueue) {
         if !self.local.is_empty() && !self.schedule.is_reclaiming() && !effects.is_reannounce_requested {
             tracing::info!("another node announced addresses of this node meanwhile: announcing them again");
@@ -106,8 +106,8 @@ impl VipAnnouncements {
         effects.request_reannounce();
     }
 
-    /// Schedules a delayed reannouncement of the local VIPs. The node that claimed one may be about to find that it is
-    /// isolated, and would then release the VIP without being able to tell this node.
+    /// Schedules a delayed reannouncement of the local VIPs, after another node has announced one of them. That node
+    /// may soon discover that it is isolated, and release the VIP without being able to tell this node.
     pub(super) fn reclaim_later(&mut self, now: Uptime) {
         if now >= self.late_reclaim_blocked_until {
             self.late_reclaim_at = Some(now + LATE_RECLAIM_DELAY);

@@ -96,8 +96,8 @@ impl PodBypassController {
         (mode == WriteMode::Renew || !is_unchanged).then_some(BypassTableUpdate { bypassed, previous })
     }
 
-    /// Updates which peers have unreachable Pods. That is the case in an IP family if, in all of the peer's subnets on
-    /// the node network's link, it fails the IP forwarding, firewall or packet loss check.
+    /// Updates which peers have unreachable Pods, separately for each IP family. A peer's Pods are unreachable if it
+    /// fails the IP forwarding, firewall or packet loss check in all of its subnets on the node network's link.
     pub(super) fn update_health(&mut self, ctx: &Context, candidates: &BTreeMap<String, CandidateNode>) {
         const CHECKS: [HealthCheck; 2] = [HealthCheck::IpForward, HealthCheck::Firewall];
 
@@ -121,7 +121,7 @@ impl PodBypassController {
         }
     }
 
-    /// Starts probing nodes that haven't been gossip members since this agent started.
+    /// Starts probing nodes that have never appeared in the gossip since this agent started.
     pub(super) fn watch_nodes(&mut self, ctx: &Context, nodes: Vec<String>) {
         for name in nodes {
             let addresses = ctx.peers.get(&name).into_iter().flatten();

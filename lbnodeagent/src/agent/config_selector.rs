@@ -113,15 +113,15 @@ impl ConfigSelector {
         }
     }
 
-    /// Records in `kernel` the interfaces that can stand in for the default route's interface: those with a node IP,
-    /// and the one that last had a default route.
+    /// Records in `kernel` which interfaces can be used instead of the default route's interface. These are the
+    /// interfaces that have a node IP, and the interface that last had a default route.
     pub(super) fn add_fallback_interfaces(&mut self, ctx: &Context, kernel: &mut KernelSnapshot) {
         let mut node_addresses = ctx.cluster.internal_ips(ctx.node_name());
         node_addresses.push(ctx.settings.host);
         self.default_interfaces.add_fallback_interfaces(kernel, &node_addresses);
     }
 
-    /// Adds the address ranges that ServiceGroups assign to specific links to `kernel`.
+    /// Records in `kernel` which address ranges the ServiceGroups assign to specific links.
     pub(super) fn add_group_ranges(&mut self, ctx: &Context, config: &NodeConfig, kernel: &mut KernelSnapshot) {
         let services = ctx.cluster.managed_services();
         self.group_links

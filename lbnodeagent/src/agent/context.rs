@@ -63,7 +63,7 @@ pub struct AgentSettings {
 pub struct PeerView {
     /// The live gossip members, including this node.
     pub live_members: LiveMembers,
-    /// If a running agent refuses to let this node join the gossip, the reason.
+    /// Why this node can't join the gossip through a peer whose agent is running.
     pub join_refusal: Option<JoinRefusal>,
     /// The failure detector's result for each target.
     pub peer_states: PeerStates,
@@ -71,8 +71,8 @@ pub struct PeerView {
     pub peer_penalties: BTreeMap<ProbeTarget, u8>,
     /// When each currently silent target last replied.
     pub last_seen: BTreeMap<ProbeTarget, Uptime>,
-    /// If kube-proxy runs in IPVS mode, the interfaces on which the kernel answers ARP requests for addresses of other
-    /// interfaces (see `arp_ignore` in the kernel's ip-sysctl documentation).
+    /// The interfaces on which the kernel answers ARP requests for other interfaces' addresses (see `arp_ignore` in the
+    /// kernel's ip-sysctl documentation). This is only filled in if kube-proxy runs in IPVS mode.
     pub arp_flux_interfaces: BTreeSet<String>,
 }
 
@@ -162,13 +162,13 @@ impl Context {
         }
     }
 
-    /// Stores a new view of the peers, and returns the nodes that have just gone silent. If the members have changed
-    /// too, it returns no nodes, because a fast failover would then rely on outdated candidates.
+    /// Stores a new view of the peers, and returns the nodes that have just gone silent. If the gossip members have
+    /// changed too, no nodes are returned, because a fast failover would then rely on outdated candidates.
     pub(super) fn update_peer_view(&mut self, view: PeerView, effects: &mut EffectQueue) -> BTreeSet<String> {
         for (name, member) in view.live_members.iter().filter(|(name, _)| *name != self.node_name()) {
-            // A member that rejoins or reports a handback may have considered this node dead and announced its VIPs, so
-            // reannounce them right away. A starting agent hasn't done that, unless it reports a handback later, so a
-            // gradual refresh is enough.
+            // If a member rejoins or reports that it has handed VIPs back, it may have announced this node's VIPs, so
+            // reannounce them right away. For a starting agent, a gradual refresh is enough. If it did take any VIPs,
+            // it will report that later.
             let before = self.peer_view.live_members.get(name).map(|member| &member.meta);
             let meta = &member.meta;
             match before.map(|before| (before.generation, before.handback_count)) {
@@ -239,8 +239,8 @@ impl Context {
                     && !is_silent(&new.name))
         };
 
-        // While the takeover delay hides a member's absence, its return looks like no change. A full sync is still
-        // needed to end the delay.
+        // During the takeover delay, an absent member is still listed as live, so its return doesn't look like a
+        // change. A full sync is still needed to end the delay.
         let known = &self.peer_view.live_members;
         let is_minor = !self.pauses.is_waiting_for_peer()
             && members.len() == known.len()
@@ -278,7 +278,8 @@ impl Context {
             .filter_map(|(name, member)| (name != self.node_name()).then_some(member))
     }
 
-    /// Returns the peers whose watches are interrupted, or none if this agent's own watches are interrupted too.
+    /// Returns the peers whose watches are interrupted. Returns no peers if this agent's own watches are interrupted
+    /// too.
     pub(super) fn outdated_peers(&self) -> impl Iterator<Item = &str> {
         self.other_members()
             .filter(|member| member.meta.has_outdated_view && self.interrupted_watches.is_empty())

@@ -75,7 +75,7 @@ pub enum Effect {
     SetOwnPenalties(BTreeMap<IpNet, u8>),
     /// Set the members that are alerted when a probed node stops responding.
     SetAlertRecipients(Vec<IpAddr>),
-    /// Reset the failure detector's state for a target, because gossip shows that it is wrong.
+    /// Reset the failure detector's state for a target, because gossip contradicts that state.
     ResetPeerState(ProbeTarget),
     CountTraffic(Vec<TrafficInput>),
     EmitEvent(Box<ObjectReference>, Notice),

@@ -15,8 +15,8 @@ use super::effect::Effect;
 /// The delay before a failed operation is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// After the agent has changed addresses, it batches further Service changes for this long. To add an address, the
-/// kernel scans all of the interface's addresses. With 10,000 addresses, that takes about 1 ms, but only a third as
-/// long for additions in quick succession.
+/// kernel scans all of the interface's addresses. With 10,000 addresses, one addition takes about 1 ms, but additions
+/// in quick succession take only a third as long.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// The effects to execute, in order, and the VIPs to reconcile later.
@@ -26,8 +26,8 @@ pub(super) struct EffectQueue {
     /// Set if neighbours may be sending this node's VIP traffic to another node. All local VIPs are then reannounced
     /// together.
     pub(super) is_reannounce_requested: bool,
-    /// Set if neighbours are unlikely, but not certain, to have outdated entries. The local VIPs are then reannounced
-    /// gradually, one at a time.
+    /// Set if there is a small chance that neighbours have outdated ARP or NDP entries. The local VIPs are then
+    /// reannounced gradually, one at a time.
     pub(super) is_refresh_requested: bool,
     full_sync_at: Option<Uptime>,
     vip_timers: Timers<IpAddr, Uptime>,

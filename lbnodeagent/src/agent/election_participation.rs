@@ -22,10 +22,11 @@ use crate::liveness::members::{JoinRefusal, NodeMeta};
 use crate::liveness::timers::{JOIN_DELAY, MEMBER_WAIT_TIMEOUT, NEWCOMER_PERIOD};
 use crate::vips::kernel::KernelSnapshot;
 
-/// If no other agent is active, this is how long an agent waits for the allocator to adopt the VIPs that an earlier
-/// release assigned.
+/// How long an agent waits for the allocator to adopt the VIPs that an earlier release assigned. This timeout only
+/// applies if no other agent is active.
 const ADOPTION_TIMEOUT: Duration = Duration::from_mins(1);
-/// If the agent has joined the elections while adoption is still pending, it rechecks at this interval.
+/// How often to check whether the allocator has adopted the VIPs of an earlier release, if the agent has joined the
+/// elections before that happened.
 const ADOPTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a node can't deliver connections to Pods.
@@ -80,8 +81,8 @@ pub(super) struct ElectionParticipation {
     is_answering: Option<bool>,
     /// Why this node can't deliver connections to Pods, and when to start reporting that as a problem.
     not_ready: Option<(NotReadyReason, Uptime)>,
-    /// Whether this node has ever been able to deliver connections to Pods. VIPs left by the previous agent count as
-    /// proof.
+    /// Whether this node has ever been able to deliver connections to Pods. This is assumed if the previous agent left
+    /// VIPs on the node.
     has_served: bool,
     /// The last healthy response from this node's service proxy. It is remembered so that a restarting kube-proxy
     /// replacement isn't mistaken for a kube-proxy without rules.
@@ -123,8 +124,8 @@ impl LocalMember {
     }
 }
 
-/// Returns `meta` with as much of `health` as fits in the encoded metadata. This node must rank itself by the same data
-/// that its peers receive.
+/// Returns `meta` with as much of `health` as fits in the encoded metadata. The rest is dropped here, because this node
+/// must rank itself by the same data that its peers receive.
 fn with_health(meta: &NodeMeta, health: BTreeMap<IpNet, SubnetHealth>) -> NodeMeta {
     let meta = NodeMeta { health, ..meta.clone() };
     let health = NodeMeta::decode(&meta.encode(false).bytes).unwrap_or_default().health;
@@ -166,8 +167,8 @@ impl ElectionParticipation {
 
         let uptime = ctx.now.uptime;
         let members = ctx.peer_view.live_members.len();
-        // If this agent's gossip address is a VIP, it gets no replies. It must proceed anyway, so that it can remove
-        // that address.
+        // If this agent's gossip address is a VIP, the agent gets no replies from its peers. It must proceed anyway, so
+        // that it can remove that address.
         let is_host_vip = ctx.cluster.managed_services().has_vip(ctx.settings.host);
         let refusal = ctx.peer_view.join_refusal;
         let refusal = refusal.filter(|refusal| !(is_host_vip && *refusal == JoinRefusal::NoResponse));
@@ -284,8 +285,8 @@ impl ElectionParticipation {
         })
     }
 
-    /// Tells the members, once, that this node is starting. Returns `None` during [`JOIN_DELAY`], and afterwards
-    /// whether the node is still a newcomer.
+    /// Tells the members, once, that this node is starting. Returns `None` during [`JOIN_DELAY`]. After that, it
+    /// returns whether the node still counts as newly started.
     fn announce_start(&mut self, ctx: &Context, meta: &NodeMeta, effects: &mut EffectQueue) -> Option<bool> {
         let now = ctx.now.uptime;
         let Some(since) = self.participating_since else {
@@ -343,7 +344,7 @@ impl ElectionParticipation {
         reason.is_none()
     }
 
-    /// Returns the first requirement that this node fails although another node meets it.
+    /// Returns the first requirement for serving connections that this node fails but another node meets.
     fn find_not_ready_reason(&self, ctx: &Context, has_served: bool) -> Option<NotReadyReason> {
         let results = &ctx.job_results;
         let lacks_rules =
@@ -351,8 +352,8 @@ impl ElectionParticipation {
         if lacks_rules && ctx.other_members().any(|peer| peer.meta.has_proxy_rules) {
             return Some(NotReadyReason::Rules);
         }
-        // The remaining checks only apply until the node first serves. When a CNI plugin restarts, Pods keep their
-        // network and its eBPF programs keep running.
+        // The remaining checks only apply until the node has served connections for the first time. When a CNI plugin
+        // restarts later, Pods keep their network and the plugin's eBPF programs keep running.
         if has_served {
             return None;
         }

@@ -39,8 +39,8 @@ use crate::vips::kernel::KernelSnapshot;
 /// If DSR is disabled, the previous agent's table is removed this long after startup. By then, the peers have stopped
 /// forwarding packets to this node.
 const REMOVAL_DELAY: Duration = Duration::from_secs(5);
-/// After a takeover, the silent previous owner is presumed dead for this long. Its other addresses are probed in the
-/// meantime.
+/// After a takeover from an unresponsive node, that node is presumed dead for this long. Its other addresses are probed
+/// in the meantime.
 const PRESUMED_DEAD_PERIOD: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ pub(super) struct ForwardingController {
     budget_monitor: BudgetMonitor,
     /// The peers from the previous agent's DSR table. The first full sync consumes them.
     pub(super) previous_peers: Vec<ForwardingPeer>,
-    /// The nodes that are demoted in at least one subnet.
+    /// The nodes whose rank is lowered in at least one subnet, because of their health checks.
     demoted: BTreeMap<String, CandidateNode>,
     /// See [`BackendSelectionInput::draining`].
     draining: BTreeSet<NodeNameHash>,
@@ -63,7 +63,8 @@ pub(super) struct ForwardingController {
     /// The most recently reported DSR status.
     reported: Option<ForwardingStatus>,
     /// The silent nodes whose VIPs this node has just taken over, each with the time until which it is presumed dead.
-    /// Without this, the first packets after a takeover would be lost in flow queries to the failed node.
+    /// Otherwise the first packets after a takeover would be sent to the failed node to look up their connections, and
+    /// would be lost.
     presumed_dead: BTreeMap<String, Uptime>,
 }
 
@@ -132,8 +133,8 @@ impl ForwardingController {
         self.forwarder.peers.update(ctx.now.uptime, local, members);
     }
 
-    /// Carries over the previous agent's peers that currently have no running agent, because their kernels still serve
-    /// connections. Returns their names.
+    /// Keeps the peers that are listed in the previous agent's DSR table but currently have no running agent, because
+    /// their kernels still serve connections. Returns their names.
     pub(super) fn adopt_previous_peers(&mut self, ctx: &Context) -> Vec<String> {
         let previous = std::mem::take(&mut self.previous_peers);
         self.forwarder.peers.adopt(ctx.now.uptime, &previous, ctx.peers.keys())
@@ -169,7 +170,7 @@ impl ForwardingController {
         });
     }
 
-    /// Updates which peers seem dead: new connections go to others.
+    /// Updates which peers seem dead. New connections are sent to the other peers.
     pub(super) fn mark_dead(&mut self, ctx: &Context, is_dead: impl Fn(&str) -> bool, effects: &mut EffectQueue) {
         self.presumed_dead.retain(|_, until| *until > ctx.now.uptime);
         if let Some(until) = self.presumed_dead.values().min() {
@@ -186,8 +187,8 @@ impl ForwardingController {
         }
     }
 
-    /// Updates the planner with a step's VIPs and their previous owners. Returns whether a previous owner is newly
-    /// presumed dead.
+    /// Updates the planner with a step's VIPs and their previous owners. Returns whether this added any previous owner
+    /// to the nodes that are presumed dead.
     pub(super) fn apply_plan(&mut self, ctx: &Context, decision: &PlacementDecision) -> bool {
         let presumed_dead_before = self.presumed_dead.len();
         self.update_vips(ctx, &decision.scope, &decision.plan.placements);
@@ -242,7 +243,7 @@ impl ForwardingController {
         self.forwarder.update_vips(now, scope, placements, find_ports);
     }
 
-    /// Removes all VIPs from the planner, for when this node stops serving them.
+    /// Removes all VIPs from the planner. Call this when this node stops serving them.
     pub(super) fn clear(&mut self) {
         self.forwarder.clear();
     }
@@ -258,8 +259,8 @@ impl ForwardingController {
         self.forwarder.next_update(now, mode)
     }
 
-    /// Schedules the steps that remove the DSR table if DSR is disabled, and that remove peers that have been absent
-    /// for too long.
+    /// Schedules a full sync for the next time that something must be removed. That is either the DSR table, if DSR is
+    /// disabled, or a peer that has been absent for too long.
     pub(super) fn schedule_removals(&self, ctx: &Context, effects: &mut EffectQueue) {
         if !ctx.settings.forward_connections && ctx.now.uptime.since_start() < REMOVAL_DELAY {
             effects.requeue_all(Uptime::ZERO + REMOVAL_DELAY);
@@ -270,8 +271,8 @@ impl ForwardingController {
         }
     }
 
-    /// Starts a check of the DSR table, and returns the probes to send. No probes are sent with an eBPF proxy, which
-    /// would deliver them to Pods, or while a peer may be paused and would drop them.
+    /// Starts a check of the DSR table, and returns the probes to send. There are no probes with an eBPF proxy, because
+    /// it would deliver them to Pods. There are also none while a peer may be paused, because it would drop them.
     pub(super) fn begin_check(&mut self, ctx: &Context) -> Vec<HopProbe> {
         let may_probe = !self.lacks_kube_proxy(ctx) && !ctx.pauses.is_waiting_for_peer();
         self.forwarder.begin_check(ctx.now.uptime, may_probe)
@@ -441,7 +442,8 @@ struct EligibilityKey<'a> {
     family: Family,
     subnets: Vec<IpNet>,
     group: Option<&'a str>,
-    /// Set if the VIP's ServiceGroup is gone but its node selector still applies. Such a VIP gets its own cache entry.
+    /// Set if the VIP's ServiceGroup is gone but the group's node selector still applies. Such a VIP gets its own cache
+    /// entry.
     ungrouped_vip: Option<IpAddr>,
 }
 

@@ -19,10 +19,11 @@ use crate::liveness::health::round::{HealthReadings, HealthRound, NeighborReques
 use crate::liveness::health::subnet_monitor::{REQUEST_INTERVAL, SubnetMonitor, SubnetSetup};
 use crate::vips::kernel::KernelSnapshot;
 
-/// The time between rounds is multiplied by the number of members divided by this value, rounded up. This limits a
-/// router to 100 requests per second from the whole cluster.
+/// Health checks run less often in large clusters. Their interval is multiplied by the number of members divided by
+/// this value, rounded up. A router therefore gets at most 100 requests per second from the whole cluster.
 const MEMBERS_PER_INTERVAL: usize = 50;
-/// Every `FAIR_ROUND`th round ignores the urgency of requests, so that urgent requests can't starve the beacons.
+/// Every `FAIR_ROUND`th round of health checks ignores the urgency of requests. Otherwise urgent requests could starve
+/// the broadcasts that show peers that this node is on a link.
 const FAIR_ROUND: u64 = 4;
 
 #[derive(Debug, Default)]
@@ -82,7 +83,8 @@ impl HealthController {
         }
     }
 
-    /// Returns when the next round is due. Rounds only run while there are VIPs, unless `is_needed` is set.
+    /// Returns when the next round of health checks is due. The checks only run while there are VIPs, unless
+    /// `is_needed` is set.
     pub(super) fn next_deadline(&self, is_needed: bool) -> Option<Uptime> {
         (is_needed || !self.in_use.is_empty()).then_some(self.next_round_at)
     }
@@ -91,8 +93,8 @@ impl HealthController {
         now >= self.next_round_at
     }
 
-    /// Plans which kernel state to read in this round, or returns `None` if no round is needed. One more round runs
-    /// after the last VIP is removed, to clear any reported problems.
+    /// Plans which kernel state to read in this round of health checks, or returns `None` if no round is needed. One
+    /// more round runs after the last VIP is removed, to clear any reported problems.
     pub(super) fn plan_round(&mut self, ctx: &Context, is_needed: bool) -> Option<HealthRound> {
         let had_vips = !self.in_use.is_empty();
         self.update_usage(ctx);
@@ -117,8 +119,8 @@ impl HealthController {
         Some(round)
     }
 
-    /// Evaluates the results of a round. If any gateway has recovered from missed requests, returns the earliest time
-    /// from which it may have missed packets.
+    /// Evaluates the results of a round of health checks. If a gateway responds again after missing some requests,
+    /// returns the earliest time at which its outage may have begun.
     pub(super) fn record_round(
         &mut self,
         ctx: &Context,
@@ -140,7 +142,7 @@ impl HealthController {
         }
 
         let mut missed_since = Vec::new();
-        // IPv4 subnets sort first, so this flag is final by the time that IPv6 subnets read it.
+        // IPv4 subnets sort first, so this flag has its final value before any IPv6 subnet is checked.
         let mut has_lost_ipv4_route = false;
         for (subnet, monitor) in self.subnets.iter_mut().filter(|(net, _)| self.in_use.contains(net)) {
             // Skip the checks during the takeover delay. A node that is briefly cut off must not demote itself before
@@ -173,8 +175,8 @@ impl HealthController {
         missed_since.into_iter().min()
     }
 
-    /// Plans the requests whose replies the next round evaluates. Apart from echo probes, there is at most one ARP
-    /// request and one neighbour solicitation.
+    /// Plans the health check requests to send now. The next round evaluates their replies. Apart from echo probes,
+    /// there is at most one ARP request and one neighbour solicitation.
     pub(super) fn plan_requests(&mut self, ctx: &Context) -> HealthRound {
         let mut round = HealthRound::default();
         let now = ctx.now.uptime;
@@ -209,8 +211,8 @@ impl HealthController {
         round
     }
 
-    /// Returns the time until the next round. It includes jitter, so that a router that rate-limits ARP doesn't always
-    /// drop the same node's requests.
+    /// Returns the time until the next round of health checks. It includes jitter, so that a router that rate-limits
+    /// ARP doesn't always drop the same node's requests.
     fn round_interval(&self, ctx: &Context) -> Duration {
         // Run the second round early, so that a starting agent has its first results before it joins the elections.
         if self.checked().any(|(_, monitor)| monitor.rounds() == 1) {
@@ -275,7 +277,7 @@ impl HealthController {
 }
 
 /// Whether other nodes are already serving the VIPs that depend on `subnet`. This is false if this node holds any of
-/// them, because putting it on probation would move them away.
+/// them, because lowering its rank until its checks pass would move those VIPs away.
 fn is_served_elsewhere(ctx: &Context, kernel: &KernelSnapshot, config: &NodeConfig, subnet: IpNet) -> bool {
     let mut metas = ctx.other_members().map(|member| &member.meta);
     if !metas.any(|meta| meta.health.values().any(|health| health.passed != 0)) {

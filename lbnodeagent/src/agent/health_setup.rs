@@ -26,8 +26,8 @@ pub(super) const MAX_PROBED_HOSTS: usize = 2;
 const MAX_SAMPLED_SERVICES: usize = 64;
 /// The standard Ethernet MTU, without jumbo frames.
 const ETH_DATA_LEN: u32 = 1500;
-/// The checks that depend on the host rather than on a link. For the node network, a node in any subnet can be a
-/// witness for these.
+/// The checks that depend on the host rather than on a link. In the node network, this node's results for these checks
+/// are compared with those of peers in any subnet of the same IP family.
 const HOST_CHECKS: u8 = HealthCheck::IpForward.bit() | HealthCheck::Firewall.bit();
 
 /// Builds the health check configuration for each of this node's subnets. The keys match the subnets in its gossip
@@ -116,8 +116,8 @@ pub(super) fn has_vips(ctx: &Context, subnet: IpNet) -> bool {
 /// Returns the subnets that VIPs depend on: each subnet with a VIP, and the node network in each IP family that has
 /// VIPs. If a VIP is outside all subnets, it may depend on any subnet in its family.
 pub(super) fn subnets_in_use(ctx: &Context, subnets: &BTreeMap<IpNet, SubnetMonitor>) -> BTreeSet<IpNet> {
-    // Avoid scanning all VIPs. If any VIP is outside the subnets, then so is the first VIP in its family, or the first
-    // VIP after the end of some subnet.
+    // Avoid scanning all VIPs. To find a VIP outside the subnets, it is enough to check the first VIP in each family,
+    // and the first VIP after the end of each subnet.
     let vips: Vec<IpAddr> = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]
         .into_iter()
         .chain(subnets.keys().map(IpNet::broadcast))
@@ -154,7 +154,7 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
             facts.has_peer_traffic |= subnet.contains(&member.addr.ip()) && subnet.contains(&ctx.settings.host);
         }
 
-        // A member can be a witness even if it is silent, because other nodes may relay its gossip.
+        // Use a member's results even if it doesn't answer probes, because other nodes may relay its gossip.
         for (net, health) in meta
             .health
             .iter()
@@ -163,8 +163,8 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
             let comparable = if !is_same(net) {
                 HOST_CHECKS * u8::from(setup.is_node_network)
             } else if sends_probes && meta.subnets.contains(net) {
-                // This node has no IP in the subnet and sends ARP probes, which a router may ignore even though it
-                // answers the peer's normal requests.
+                // Ignore the peer's gateway result. This node has no IP in the subnet, so it sends ARP probes. A router
+                // may ignore those even though it answers the peer's normal requests.
                 !HealthCheck::Gateway.bit()
             } else {
                 u8::MAX
@@ -180,8 +180,8 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
     });
     facts.has_peer_traffic |= ctx.hears_peer_on(setup.link);
 
-    // Beacons are needed if some node has no IP in the subnet and so can't be probed, and some node can't confirm its
-    // link through a gateway.
+    // Nodes must broadcast beacons if two conditions hold: some node can't be probed because it has no IP in the
+    // subnet, and some node can't confirm its link through a gateway.
     let mut metas = ctx.peer_view.live_members.values().map(|member| &member.meta);
     let mut health = metas
         .clone()
@@ -251,8 +251,8 @@ pub(super) fn sample_pods(ctx: &Context, family: Family) -> (Vec<IpAddr>, Vec<Ip
 #[derive(Debug, Default)]
 pub(super) struct NodeRoutes {
     default_families: BTreeSet<Family>,
-    /// The VXLAN links. A route through one of them, or through one of `own_addresses`, leads to Pods rather than to a
-    /// router.
+    /// The VXLAN links. A route through one of them leads to Pods rather than to a router, and so does a route whose
+    /// gateway is in `own_addresses`.
     tunnels: BTreeSet<u32>,
     own_addresses: BTreeSet<IpAddr>,
 }

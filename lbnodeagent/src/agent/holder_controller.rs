@@ -1,5 +1,5 @@
-//! Implements `preempt: false`, by connecting the exchange of held VIPs to the agent's peers, elections and
-//! announcements.
+//! Implements `preempt: false`. Nodes tell each other which VIPs they hold, and this module applies that information to
+//! the agent's elections and announcements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,7 +39,7 @@ pub(super) struct HolderController {
     has_lost_peer_with_gateway: bool,
     /// VIPs to announce again once the peers have confirmed that this node still owns them.
     deferred_announcements: BTreeSet<IpAddr>,
-    /// When to repeat the announcements that were cut down to a single packet, and their targets.
+    /// The announcements that were cut short after their first packet, and when to send the remaining packets.
     pending_repeats: Option<(Uptime, Vec<AnnounceTarget>)>,
     deadline: Option<Uptime>,
 }
@@ -88,7 +88,8 @@ impl HolderController {
         self.exchange.catch_up(now, |status| status == ListStatus::Current);
     }
 
-    /// Updates the tracked peers. Peers are only tracked while some ServiceGroup has `preempt: false`.
+    /// Updates which peers this node exchanges VIP lists with. Peers are only tracked while some ServiceGroup has
+    /// `preempt: false`.
     pub(super) fn update_peers(
         &mut self,
         ctx: &Context,
@@ -128,8 +129,8 @@ impl HolderController {
         self.update_cut_off(ctx, health);
     }
 
-    /// Returns how a peer can be reached, or `None` if it shouldn't be tracked. A peer stays tracked after it has
-    /// stopped being a candidate, because this node may be the one that is offline.
+    /// Returns how a peer can be reached, or `None` if it shouldn't be tracked. A peer is still tracked after it has
+    /// dropped out of the elections, because it may be this node that is offline.
     fn peer_contact(&self, ctx: &Context, name: &str, candidate: Option<&CandidateNode>) -> Option<PeerContact> {
         let (address, is_reachable) = match candidate {
             Some(peer) if peer.always_preempts => return None,
@@ -193,8 +194,8 @@ impl HolderController {
             | Placement::Unannounced(
                 UnannouncedReason::TakeoverBlocked | UnannouncedReason::HolderUnknown | UnannouncedReason::Isolated,
             ) => VipOutcome::Prevented,
-            // The first list is built from all of the previous agent's addresses, so it can include routed VIPs. Remove
-            // them.
+            // This node's first list of held VIPs is built from all of the previous agent's addresses, so it can
+            // include routed VIPs. Remove those.
             Placement::Routed(_) if !self.has_planned => VipOutcome::Released,
             _ if self.subnets.iter().any(|subnet| subnet.contains(vip)) => VipOutcome::Released,
             _ => VipOutcome::Prevented,
@@ -205,8 +206,8 @@ impl HolderController {
         self.has_planned = true;
     }
 
-    /// Removes announcements from `targets` while a peer may have taken their VIPs, and keeps them for later. Sending
-    /// them now would attract that peer's clients.
+    /// Removes announcements from `targets` if a peer may have taken their VIPs, and keeps them for later. Sending them
+    /// now would draw clients away from that peer.
     pub(super) fn defer_announcements(&mut self, ctx: &Context, targets: &mut Vec<AnnounceTarget>) {
         let is_affected = |target: &AnnounceTarget| is_preemption_disabled(ctx, target.ip);
         if self.exchange.is_cut_off() && !self.exchange.is_catching_up() && targets.iter().any(is_affected) {

@@ -1,9 +1,10 @@
-//! Detects when a program has mistaken a VIP for the node IP, which makes this node unreachable for other nodes.
+//! Detects when the kubelet or a CNI plugin has mistaken a VIP for the node IP, which makes this node unreachable for
+//! other nodes.
 //!
 //! Calico and the kubelet keep re-detecting the node IP, so they would just pick another VIP if only that one were
 //! removed. The node therefore stops holding all VIPs of the same kind (local or routed) and IP family. The Node object
-//! doesn't show when the program's configuration has been fixed, so this lasts until the agent restarts. Flannel only
-//! detects the node IP at startup, so its mistake is only reported.
+//! doesn't show when the program's configuration has been fixed, so the restriction lasts until the agent restarts.
+//! Flannel only detects the node IP at startup, so its mistake is only reported.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,22 +30,23 @@ const LOCAL_VIPS: [(Family, VipKind); 2] = [(Family::V4, VipKind::Local), (Famil
 
 #[derive(Debug, Default)]
 pub(super) struct IdentityGuard {
-    /// The kinds of VIP that are kept off this node, each with the program and VIP that first caused it.
+    /// The kinds of VIP (local or routed, in each IP family) that are kept off this node. Each entry names the program
+    /// that first mistook such a VIP for the node IP, and that VIP.
     withheld: BTreeMap<(Family, VipKind), TakenVip>,
-    /// A VIP that a program is currently using as the node IP.
+    /// A VIP that the kubelet or the CNI plugin is currently using as the node IP.
     taken: Option<TakenVip>,
 }
 
 impl IdentityGuard {
-    /// If a program has mistaken a VIP for the node IP, edits `kernel` so that no VIP of that kind can be placed on
-    /// this node.
+    /// If Calico or the kubelet has mistaken a VIP for the node IP, edits `kernel` so that this node holds no VIP of
+    /// the same IP family and kind (local or routed). See `should_withhold` for the exceptions.
     pub(super) fn withhold_vips(&mut self, ctx: &Context, kernel: &mut KernelSnapshot) {
         let previous_problem = self.problem();
         let mut taken_vips = find_taken_vips(ctx, kernel);
         self.taken = taken_vips.first().copied();
 
         // Agents find each other by their InternalIPs, so an agent whose InternalIP is a VIP may never find its peers.
-        // While it is alone, it may only hold local VIPs if its node name sorts first.
+        // Until it finds them, it may only hold local VIPs if its node name sorts before all others.
         let is_kubelet = |(program, _): &TakenVip| *program == IdentityProgram::Kubelet;
         let yields_local_vips = taken_vips.iter().any(is_kubelet)
             && ctx.other_members().next().is_none()
@@ -82,7 +84,8 @@ impl IdentityGuard {
         }
     }
 
-    /// Describes the first VIP that a program mistook for the node IP, and how to fix the program's configuration.
+    /// Describes the first VIP that the kubelet or the CNI plugin mistook for the node IP, and how to fix that
+    /// program's configuration.
     pub(super) fn problem(&self) -> Option<(ProblemReason, String)> {
         let (program, ip) = self.withheld.values().next().copied().or(self.taken)?;
         let (reason, effect) = match program {

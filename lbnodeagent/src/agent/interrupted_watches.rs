@@ -24,15 +24,15 @@ pub(super) struct InterruptedWatches {
     by_resource: BTreeMap<String, Interruption>,
     /// When this agent's watches were first interrupted while a peer's were still working.
     behind_peers_since: Option<Uptime>,
-    /// Whether kube-proxy probably has a newer view. This stays set until all watches have resumed, because the missed
-    /// changes are still missing even if kube-proxy loses its watches later.
+    /// Whether kube-proxy probably has a newer view of the Services and Pods than this agent. This stays set until all
+    /// of the agent's watches have resumed, because kube-proxy stays ahead even if it loses its own watches later.
     is_behind_kube_proxy: bool,
 }
 
 #[derive(Debug)]
 struct Interruption {
     last_error: ApiError,
-    /// If access is being denied, the time of the first denial in the current run.
+    /// When the API server started to deny access. `None` if it isn't denying access now.
     denied_since: Option<Uptime>,
 }
 

@@ -22,7 +22,7 @@ use crate::vips::neighbor::frame::Mac;
 /// Added to the probe interval for each VIP, which limits the probes to an average of 100 frames per second.
 const PROBE_INTERVAL_PER_VIP: Duration = Duration::from_millis(30);
 
-/// Tracks which of an isolated node's VIPs other hosts answer for.
+/// Tracks, for each VIP of an isolated node, whether another host answers for it.
 #[derive(Debug, Default)]
 pub(super) struct IsolatedVipProber {
     /// Families in which this node is isolated.
@@ -34,8 +34,8 @@ pub(super) struct IsolatedVipProber {
     /// The MAC addresses of the other nodes. They are stored here because departed candidates are forgotten after a few
     /// minutes.
     node_macs: BTreeSet<Mac>,
-    /// Whether only replies from other nodes count. This is set with `detectConflicts: false`, because a router may
-    /// then answer for every address.
+    /// Whether only replies from other nodes count. This is set with `detectConflicts: false`, because the network may
+    /// have a router that answers for every address.
     counts_nodes_only: bool,
     /// The VIPs that are currently being probed.
     pending_targets: Option<Vec<AnnounceTarget>>,
@@ -102,7 +102,7 @@ impl IsolatedVipProber {
             return effects.requeue_all(self.next_probe_at);
         }
 
-        // While no VIP is contested, save traffic by probing only one VIP per round, in rotation.
+        // As long as no other host answers for any VIP, save traffic by probing only one VIP per round, in rotation.
         let ips: BTreeSet<IpAddr> = probe.targets.iter().map(|target| target.ip).collect();
         self.contested.retain(|ip, _| ips.contains(ip));
         if ips.is_subset(&self.uncontested) && !self.contested.values().any(|is_contested| *is_contested) {

@@ -56,7 +56,7 @@ pub enum JobResult {
         /// The tables that no longer match their expected fingerprints.
         mismatches: Vec<(OwnedTable, TableFingerprint)>,
         forwarding: Option<ForwardingCheckResult>,
-        /// As in [`Self::ProxyRules`].
+        /// Whether kube-proxy's rules are in the kernel, as in [`Self::ProxyRules`].
         has_proxy_rules: Option<bool>,
     },
     UnresolvedGateways(BTreeSet<LinkAddress>),

@@ -20,7 +20,8 @@ use crate::liveness::timers::ISOLATION_PROBE_INTERVAL;
 use crate::report::bgp_monitor::DaemonMonitor;
 use crate::report::lbnode_status::StatusWriteScheduler;
 
-/// The time between ARP checks in unnumbered subnets. It matches the kernel's ARP retransmission interval.
+/// The time between ARP checks in subnets where this node has no IP of its own. It matches the kernel's ARP
+/// retransmission interval.
 const ARP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between checks of the nftables tables, the DSR counters and the DSR paths to peers.
 const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

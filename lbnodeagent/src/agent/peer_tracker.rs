@@ -24,7 +24,8 @@ use crate::liveness::probe_assignment;
 use crate::report::metrics::gauge_value;
 use crate::vips::kernel::KernelSnapshot;
 
-/// The penalty that heartbeats report for a subnet that is still held down. Older agents treat it as the worst rank.
+/// The health penalty that heartbeats report for a subnet that has only just come up, and can't take VIPs yet. Older
+/// agents treat it as the worst rank.
 const HOLD_DOWN_PENALTY: u8 = u8::MAX;
 
 /// Combines what gossip, the failure detector and the API server report about the other nodes.
@@ -52,7 +53,8 @@ pub(super) struct PeerTracker {
     alert_recipients: Vec<IpAddr>,
     /// This node's health penalty in each subnet in which it is demoted.
     pub(super) own_penalties: BTreeMap<IpNet, u8>,
-    /// The penalties that this node's heartbeats report: `own_penalties`, plus the subnets that are held down.
+    /// The penalties that this node's heartbeats report: `own_penalties`, plus a penalty for each subnet that has only
+    /// just come up.
     heartbeat_penalties: BTreeMap<IpNet, u8>,
 }
 
@@ -61,11 +63,13 @@ pub(super) struct PeerTracker {
 pub(super) struct CandidateSnapshot {
     /// All nodes that may announce VIPs, including this one.
     pub(super) candidates: BTreeMap<String, CandidateNode>,
-    /// The IP families in which this node is isolated, and gives up any local VIP that another host answers for.
+    /// The IP families in which this node is isolated. In these families, it gives up any local VIP that another host
+    /// answers for.
     pub(super) isolated_families: BTreeSet<Family>,
     /// Families in which nodes probe each other continuously.
     pub(super) probed_families: BTreeSet<Family>,
-    /// The probe targets that come from the rings, and don't depend on VIP ownership.
+    /// The probe targets that follow from this node's position in each ring of nodes. They don't depend on which nodes
+    /// own VIPs.
     ring_assignment: ProbeAssignment,
 }
 
@@ -85,7 +89,7 @@ impl PeerTracker {
         self.gossip_rx.record_bytes(gossip_bytes) || is_changed
     }
 
-    /// Marks the links and subnets in `kernel` that have only just come up as unusable.
+    /// In `kernel`, marks links and subnets as unusable if they have only just come up.
     pub(super) fn damp_links(&mut self, ctx: &Context, kernel: &mut KernelSnapshot, effects: &mut EffectQueue) {
         let peers = match ctx.peer_view.live_members.len() {
             _ if ctx.peers.is_empty() => PeerPresence::NoPeers,
@@ -122,7 +126,8 @@ impl PeerTracker {
                 let health = SubnetHealth::from_penalty(penalty);
                 node.health.insert(*subnet, health);
 
-                // Unnumbered subnets carry no heartbeats, so apply the node network's hold-down to them too.
+                // If a peer's link to the node network has only just come up, also apply the penalty to the subnets in
+                // which the peer has no IP. Those subnets carry no heartbeats of their own.
                 if penalty == HOLD_DOWN_PENALTY && node.gossip_address == Some(target.address) {
                     node.health
                         .extend(node.unnumbered_subnets.iter().map(|subnet| (*subnet, health)));
@@ -209,8 +214,8 @@ impl PeerTracker {
             families: &families,
             candidates: &candidates,
             live_members: &ctx.peer_view.live_members,
-            // Use the raw states, so that the ring skips a silent node immediately. Otherwise nobody would probe its
-            // successors until the takeover delay had expired.
+            // Use the failure detector's raw states, so that the next node in the ring is probed as soon as a node goes
+            // silent. Otherwise nobody would probe the nodes after it until the takeover delay had expired.
             peer_states: &self.observed_states,
             kernel,
         });
@@ -229,8 +234,8 @@ impl PeerTracker {
         }
     }
 
-    /// Builds the view of the peers that a step bases its decisions on. It omits the failures that the takeover delay
-    /// still hides, and the silent states that gossip shows to be wrong.
+    /// Builds the view of the peers that a step bases its decisions on. A failure is left out if its takeover delay
+    /// hasn't expired yet, or if gossip shows that the peer is alive.
     pub(super) fn derive_view(&mut self, ctx: &mut Context, observed: PeerView, effects: &mut EffectQueue) -> PeerView {
         let mut view = ctx.withhold_peer_failures(&observed, effects);
         self.observed_states = observed.peer_states;
@@ -260,7 +265,8 @@ impl PeerTracker {
     }
 
     /// Updates the penalties in this node's heartbeats. When a link recovers, heartbeats reach the peers before gossip
-    /// does. Without a penalty, the peers would release VIPs that this node won't take until the link's hold-down ends.
+    /// does. Without a penalty, the peers would release VIPs to this node too early, because it only takes them once
+    /// the link has stayed up for a while.
     fn update_heartbeat_penalties(
         &mut self,
         kernel: &KernelSnapshot,
@@ -373,8 +379,8 @@ impl PeerTracker {
         self.owner_targets = owner_targets;
         let mut assignment = probe_assignment::add_owner_targets(&nodes.ring_assignment, &self.owner_targets);
         for (target, config) in &mut assignment {
-            // Send no takeover notice if this node hasn't taken over, because its link is blocked or the takeover delay
-            // is running. Otherwise every owner would needlessly reannounce its VIPs after the outage.
+            // Don't send a takeover notice while the link is blocked or the takeover delay is running, because this
+            // node hasn't taken over. Otherwise every owner would needlessly reannounce its VIPs after the outage.
             config.is_successor &= !blocked_links.contains(&target.link) && !ctx.pauses.is_waiting_for_target(target);
         }
         if self.assignment != assignment {
@@ -404,7 +410,8 @@ mod tests {
     use super::*;
     use crate::liveness::members::{Member, NodeMeta};
 
-    /// A restarted agent is on probation in the node network if all of its VIPs are in other subnets.
+    /// A restarted agent ranks lower in the node network until its checks pass, if all of its VIPs are in other
+    /// subnets.
     #[test]
     fn heartbeats_rank_a_departed_node_but_not_a_starting_one() {
         let meta = NodeMeta {

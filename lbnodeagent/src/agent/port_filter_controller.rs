@@ -112,7 +112,7 @@ impl PortFilterController {
         self.filter.set_unproxied(vip, has_other_proxy || !self.has_kube_proxy);
     }
 
-    /// Removes all VIPs from the filter, for when this node holds none.
+    /// Removes all VIPs from the filter. Call this when this node no longer holds any.
     pub(super) fn clear(&mut self) {
         for vip in self.filter.vips().collect::<Vec<_>>() {
             self.filter.unfilter_vip(vip);
@@ -137,7 +137,7 @@ impl PortFilterController {
     }
 }
 
-/// Marks each of `addresses` that is a VIP to be reconciled.
+/// Marks the VIPs among `addresses` for reconciliation.
 fn requeue_vips(ctx: &Context, addresses: Vec<IpAddr>, effects: &mut EffectQueue) {
     let services = ctx.cluster.managed_services();
     effects.mark_dirty(addresses.into_iter().filter(|ip| services.has_vip(*ip)));

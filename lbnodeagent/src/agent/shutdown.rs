@@ -189,7 +189,7 @@ impl Agent {
         managed: &[KernelAddress],
         has_peers: bool,
     ) -> usize {
-        // Refresh the view of the peers, because other agents may have started to shut down during the pause.
+        // Refresh the view of the peers, because other agents may have started to shut down while this one was waiting.
         self.flush_effects(host).await;
         self.ctx.peer_view = host.peer_view();
         let mut retained = self.addresses_without_successor(kernel, managed, has_peers);
@@ -217,7 +217,7 @@ impl Agent {
         managed: &[KernelAddress],
         has_peers: bool,
     ) -> Vec<KernelAddress> {
-        // An agent that stops before it has listed the Services can't run an election. Its addresses were left by the
+        // An agent that stops before it has listed the Services can't run an election. The node's VIPs were left by the
         // previous agent, so assume that any peer can take them.
         if !self.ctx.cluster.is_synced() {
             return if has_peers { Vec::new() } else { managed.to_vec() };
@@ -236,11 +236,12 @@ impl Agent {
         orphaned.copied().collect()
     }
 
-    /// Revokes the DSR lease, so that kube-proxy chooses the Pods from now on. The bypass and the reply routes are kept
-    /// if a new agent is expected, because connections that other nodes forward here still use them.
+    /// Revokes the DSR lease, so that kube-proxy chooses the Pods from now on. If a new agent is expected, the reply
+    /// routes and the table for bypassing dead nodes are kept. Connections that other nodes forward here still use
+    /// them.
     async fn release_tables(&mut self, host: &mut impl HostOperations) {
-        // Finish the final pause first. This node must keep forwarding connections during it, because it may be about
-        // to shut down.
+        // Wait for routers and neighbours to redirect their traffic first. This node must keep forwarding connections
+        // until then, because it may be about to shut down.
         self.flush_effects(host).await;
         write_final_change(host, TableChange::RevokeLease).await;
 
@@ -256,8 +257,8 @@ impl Agent {
     /// Removes the port filter, because the next agent may be an older version that doesn't maintain it. If VIPs stay
     /// on this node, the filter is renewed instead, so that it lasts as long as they do.
     async fn release_port_filter(&mut self, host: &mut impl HostOperations, is_uninstalled: bool) {
-        // On an uninstall, always continue, because a previous agent may have left a filter that this agent hasn't
-        // replaced yet.
+        // During an uninstall, always remove the filter, because a previous agent may have left one that this agent
+        // hasn't replaced yet.
         if !is_uninstalled && !self.ctx.tables.has_table(OwnedTable::Ports) {
             return;
         }

@@ -19,14 +19,14 @@ use crate::vips::kernel::KernelSnapshot;
 pub(super) struct TakeoverGuard {
     unresponsive: BTreeSet<ProbeTarget>,
     cut_off: BTreeMap<u32, CutOffLink>,
-    /// When the last check that included a gateway ran, and whether any host replied to it.
+    /// When the gateway was last probed, and whether any host replied in that check.
     gateway_result: Option<(Uptime, bool)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct CutOffLink {
     since: Uptime,
-    /// When takeovers are allowed again. `None` blocks them until a packet arrives on the link.
+    /// When takeovers are allowed again. If this is `None`, they are blocked until a packet arrives on the link.
     blocked_until: Option<Uptime>,
     /// When the link stops counting as cut off. This is set once a host has replied.
     ends_at: Option<Uptime>,
@@ -53,8 +53,8 @@ impl TakeoverGuard {
             unresponsive.map(|(target, _)| target.clone()).collect(),
         );
 
-        // Peers release VIPs to a node that answers their probes. Once all peers on a link respond again, this node
-        // must therefore unblock the link immediately.
+        // Peers release VIPs to any node that answers their probes. So once all peers on a link respond again, this
+        // node must allow takeovers on it immediately.
         let has_silent_peer = |link: u32| self.unresponsive.iter().any(|target| target.link == link);
         self.cut_off
             .retain(|link, _| has_silent_peer(*link) || !ctx.hears_peer_on(*link));
@@ -76,7 +76,8 @@ impl TakeoverGuard {
             return self.cut_off.retain(|link, _| !links.contains(link));
         }
 
-        // One reply clears all of these links. The peers failed on all of them at once, so the cause is the same.
+        // One reply is enough to unblock all of these links. The peers went silent on all of them at once, so the cause
+        // is the same.
         let mut round = peer_requests(ctx, &links);
         let gateway = health
             .gateway_to_ask(ctx, &links)
@@ -126,7 +127,7 @@ impl TakeoverGuard {
     pub(super) fn record_round(&mut self, ctx: &Context, readings: &HealthReadings, effects: &mut EffectQueue) {
         let now = ctx.now.uptime;
         for (link, state) in &mut self.cut_off {
-            // Skip the first round, which may still contain replies from before the failure.
+            // Skip the first round of health checks, which may still contain replies from before the failure.
             if !std::mem::replace(&mut state.has_had_round, true) {
                 continue;
             }

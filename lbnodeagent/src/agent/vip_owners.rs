@@ -16,16 +16,16 @@ use crate::report::event_messages::ElectionReason;
 use crate::report::lbnode_status::AnnouncementHistory;
 use crate::report::metrics::TakeoverCause;
 
-/// If this node loses a VIP within this long of taking it, the right owner may never have noticed the move, so the loss
-/// counts as a handback. Agents see API changes at nearly the same time, so after a longer time, the new owner is sure
-/// to announce the VIP itself.
+/// If this node loses a VIP this soon after taking it, the rightful owner may never have noticed the move, and is told
+/// to announce the VIP again. After a longer time, the new owner is sure to announce the VIP without being told,
+/// because agents see API changes at nearly the same time.
 const BRIEF_OWNERSHIP: SignedDuration = SignedDuration::from_secs(5);
 
 /// Describes why this node is taking over a VIP, and from which node.
 #[derive(Debug)]
 pub(super) struct Takeover {
     pub(super) previous_owner: String,
-    /// The probe target at which the previous owner is silent, if any.
+    /// The probe target on which the previous owner has stopped responding, if any.
     target: Option<ProbeTarget>,
     pub(super) cause: TakeoverCause,
     pub(super) election: ElectionReason,
@@ -143,7 +143,7 @@ impl VipOwnerTracker {
 
         for (ip, placement) in &plan.placements {
             // If this node held the VIP only briefly, it may have acted on the first of two API changes. In that case,
-            // the right owner never lost the VIP, and won't reannounce it without a handback.
+            // the rightful owner never lost the VIP, and only reannounces it if this node reports handing it back.
             let is_local = matches!(placement, Placement::Local(_) | Placement::PendingProbe(_));
             let is_lost = !is_local && owners_before.get(ip).is_some_and(|owner| owner == ctx.node_name());
             is_handback |= is_lost && was_here_briefly(*ip);
@@ -161,8 +161,8 @@ impl VipOwnerTracker {
                 Placement::Routed(_) | Placement::Unannounced(_) | Placement::Conflict(..) => continue,
             };
             self.by_vip.insert(*ip, owner.to_owned());
-            // If the new owner was silent, it may have taken the VIP before this node last announced it. A handback
-            // makes it announce the VIP again.
+            // If the new owner was silent, it may have taken the VIP before this node last announced it. Report the VIP
+            // as handed back, so that the new owner announces it again.
             is_handback |= is_lost && self.silent_nodes.contains(owner);
 
             if let Some(from) = presumed_dead.get(ip) {
@@ -202,7 +202,7 @@ impl VipOwnerTracker {
         if is_handback {
             self.handback_count = (self.handback_count + 1) % NodeMeta::HANDBACK_MODULUS;
             if *scope != ReconcileScope::All {
-                // The new handback count is only published in a full sync.
+                // Peers only learn that VIPs were handed back when a full sync publishes the new count.
                 effects.requeue_all(ctx.now.uptime);
             }
         }

@@ -60,7 +60,7 @@ pub(super) struct VipPlanner {
     pub(super) isolated: IsolatedVipProber,
     pub(super) announcements: VipAnnouncements,
     pub(super) last_takeover_at: Option<Uptime>,
-    /// A node outside the gossip that has claimed one of this node's VIPs.
+    /// A node outside the gossip that has announced one of this node's VIPs.
     rival: Option<String>,
     /// The nodes that take part in elections, on both sides of a network partition. While there is a `rival`, departed
     /// nodes stay in this set.
@@ -255,9 +255,10 @@ impl VipPlanner {
         reserved
     }
 
-    /// Whether another node may also hold this node's VIPs on an unnumbered link, where there are no heartbeats to show
-    /// that. If so, this node must give up the VIPs that other nodes answer for. This applies if it has lost the node
-    /// network, or if it is on the smaller side of a partition and a node on the other side has claimed a VIP.
+    /// Whether this node must give up the VIPs that other nodes answer for, on links where it has no IP. Such links
+    /// carry no heartbeats, so two nodes can hold a VIP without noticing. The node must yield if it has lost the node
+    /// network. It must also yield if it is on the smaller side of a partition, and a node on the other side has
+    /// announced one of its VIPs.
     pub(super) fn may_share_unnumbered_vips(
         &mut self,
         ctx: &Context,
@@ -294,9 +295,9 @@ impl VipPlanner {
     /// as larger.
     ///
     /// This differs from [`is_detached`](super::peer_tracker::PeerTracker::is_detached), which counts the peers that
-    /// respond on other links. In that case, two equal halves still hear each other and agree on one owner, so neither
-    /// needs to be demoted. Here, no heartbeats cross the partition. The other side is only known from memory, and one
-    /// half has to give up its VIPs.
+    /// respond on other links. If other links still work, two equal halves hear each other and agree on one owner, so
+    /// neither needs to be demoted. This method handles a partition that no heartbeats cross. The other side is only
+    /// known from memory, and one half has to give up its VIPs.
     fn is_minority(&self, ctx: &Context) -> bool {
         let is_member = |name: &&String| ctx.peer_view.live_members.contains_key(*name);
         let members = self.participants.iter().filter(is_member).count();
@@ -395,7 +396,8 @@ impl VipPlanner {
         (decision, changes)
     }
 
-    /// Keeps each VIP that another node has won for [`HANDOVER_DELAY`], to give that node time to announce it.
+    /// If another node has won a VIP, keeps it on this node for [`HANDOVER_DELAY`], to give the winner time to announce
+    /// it.
     fn delay_lost_vip_removal(
         &mut self,
         now: Uptime,
@@ -666,15 +668,15 @@ impl VipPlanner {
             && node.state != MemberState::Member
             && local.is_some_and(|local| local.penalty(ip) == 0 && local.has_better_link(node, ip))
         {
-            // The other node is demoted and about to release the VIP, but it can't report that until it has rejoined
-            // the gossip.
+            // The other node has a worse link and is about to release the VIP, but it can't report that until it has
+            // rejoined the gossip.
             self.conflicts.defend(ctx.now.uptime, *target, effects);
         } else if node.state == MemberState::Departed(DepartureAge::LongAgo) {
             self.announcements.reclaim_later(ctx.now.uptime);
         }
     }
 
-    /// Probes the addresses that Services will be assigned next, if a probe is due. This saves new Services from
+    /// Probes the addresses that the allocator will assign next, if a probe is due. This saves new Services from
     /// waiting for a conflict probe.
     pub(super) fn probe_upcoming_if_due(
         &mut self,

@@ -27,8 +27,8 @@ use crate::vips::neighbor::{Mac, NeighborAnnouncer, format_mac};
 
 /// How long a foreign host is reported as a conflict after it has announced the VIP.
 const CLAIM_RETENTION: Duration = Duration::from_mins(1);
-/// If a foreign host claims the VIP and no peer has accepted this node as the holder, this node gives the VIP up after
-/// this delay. The delay allows for the host turning out to be a peer.
+/// How long this node waits before it gives up a VIP that a foreign host has announced, because that host may turn out
+/// to be a peer. This only applies until a peer has accepted this node as the holder.
 const GIVE_UP_DELAY: Duration = Duration::from_secs(1);
 /// The minimum time between defensive announcements, so that two holders can't flood the link by answering each other.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(1);

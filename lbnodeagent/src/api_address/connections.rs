@@ -27,8 +27,9 @@ const INET_DIAG_BC_S_COND: u8 = 7;
 const TCPF_ESTABLISHED: u32 = 1 << 1;
 const TCPF_LISTEN: u32 = 1 << 10;
 
-/// The TCP flags of a wakeup segment. Stateful firewalls accept a SYN-ACK on a known connection regardless of its
-/// sequence number, but would drop a plain ACK.
+/// The TCP flags of the segment that is sent to a former holder's clients, so that they notice that their connections
+/// are dead. Stateful firewalls accept a SYN-ACK on a known connection regardless of its sequence number, but would
+/// drop a plain ACK.
 const TCP_SYN_ACK: u8 = 0x12;
 const WAKE_WINDOW: u16 = 1024;
 
@@ -190,8 +191,8 @@ fn select_clients(connections: impl IntoIterator<Item = ClientConnection>) -> Ve
 }
 
 /// Sends a SYN-ACK on each connection in the same IP family as `address`, and returns how many were sent. The client
-/// replies with a challenge ACK (RFC 5961 section 4), and this node's kernel answers that with a reset that has a valid
-/// sequence number.
+/// replies with a challenge ACK (RFC 5961 section 4), which makes this node's kernel send a reset with a valid sequence
+/// number.
 pub(super) fn wake_clients(address: IpAddr, connections: &[ClientConnection]) -> io::Result<u64> {
     let source = SocketAddr::new(address, 0);
     let domain = Domain::for_address(source);

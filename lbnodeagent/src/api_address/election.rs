@@ -25,16 +25,16 @@ const LISTEN_TIME: Duration = Duration::from_secs(1);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A standby waits this long for each standby that ranks above it.
 const RANK_DELAY: Duration = Duration::from_millis(200);
-/// A holder whose API server is unready only yields after another node has been healthier for this long. If etcd is
-/// slow, all API servers fail and recover at about the same time, and the VIP shouldn't move.
+/// If the holder's API server is unready, the holder only hands the VIP over after another node has been healthier for
+/// this long. If etcd is slow, all API servers fail and recover at about the same time, and the VIP shouldn't move.
 const UNREADY_GRACE: Duration = Duration::from_secs(3);
 /// For this long after a holder's last beacon, a standby may take over without first probing for foreign hosts.
 const FAILOVER_WINDOW: Duration = Duration::from_secs(10);
 /// If a holder stops sending beacons but its kernel still answers for the VIP, it counts as alive for this long. This
-/// is longer than [`FAILOVER_WINDOW`], so that a node whose firewall drops the beacons must probe before it takes the
-/// VIP.
+/// is longer than [`FAILOVER_WINDOW`]. If a node's firewall drops the beacons, the node therefore has to probe for the
+/// VIP before taking it.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long the result of a probe that found no foreign host stays valid.
+/// If a probe finds no foreign host on the VIP, that result stays valid for this long.
 const CONFLICT_CHECK_VALIDITY: Duration = Duration::from_secs(3);
 
 /// The health of a node's API server, ordered from worst to best.
@@ -92,8 +92,8 @@ pub struct NodeStatus {
     pub role: NodeRole,
     pub health: ServerHealth,
     /// A counter that increases with each takeover. A holder reports 0 until its takeover is confirmed and another node
-    /// follows it, so an isolated node never outranks the rest of the cluster's holder. Other nodes report the highest
-    /// term that they have seen.
+    /// accepts it as the holder. This keeps an isolated node from outranking the real holder. Other nodes report the
+    /// highest term that they have seen.
     pub term: u64,
     /// The peer that this node considers to be the holder.
     pub follows: Option<IpAddr>,
@@ -167,7 +167,7 @@ pub struct Election {
     checked_until: Uptime,
     /// When the VIP became available to this node. The node takes it unless a higher-ranked standby does so first.
     vacant_since: Option<Uptime>,
-    /// When a peer first became healthier than this holder.
+    /// When a peer's API server first became healthier than this node's, while this node held the VIP.
     outranked_since: Option<Uptime>,
     /// The peer that most recently held the VIP.
     last_holder: Option<IpAddr>,
@@ -319,8 +319,8 @@ impl Election {
         }
     }
 
-    /// Whether this node is a standby that may take the VIP, because there is no holder, or the holder is stopping or
-    /// is yielding to it.
+    /// Whether this node is a standby that may take the VIP. That is the case if there is no holder, if the holder is
+    /// stopping, or if the holder is handing the VIP over to this node.
     fn is_vacant(&self) -> bool {
         if self.status.role != NodeRole::Standby {
             return false;
@@ -359,7 +359,8 @@ impl Election {
         self.is_vacant() && now >= self.checked_until
     }
 
-    /// Whether this node holds the VIP but must not announce it or wake clients until the takeover check passes.
+    /// Whether this node holds the VIP, but hasn't passed the takeover check. Until it does, it must not announce the
+    /// VIP or reset the previous holder's client connections.
     pub const fn needs_takeover_check(&self) -> bool {
         self.status.role.has_address() && !self.is_confirmed
     }

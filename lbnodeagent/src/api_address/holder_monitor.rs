@@ -36,8 +36,8 @@ pub(super) struct HolderMonitor {
     peer_states: watch::Receiver<PeerStates>,
     allowlist: PeerAllowlist,
     targets: ProbeAssignment,
-    /// A holder whose process is gone, and a future that completes when one of its required ports is closed too.
-    /// Without this check, the other nodes would have to wait for the VIP to expire.
+    /// A holder whose `api-address` process is gone, and a future that completes when one of the holder's required
+    /// ports closes too. Without this check, the other nodes would have to wait for the VIP to expire.
     port_check: Option<(IpAddr, BoxFuture<'static, ()>)>,
     closed_holder: Option<IpAddr>,
 }
@@ -84,8 +84,8 @@ impl HolderMonitor {
         }
     }
 
-    /// Points the failure detector at the current holder. It probes both the holder's process and whether its kernel
-    /// answers for the VIP.
+    /// Points the failure detector at the current holder. The detector probes the holder's process, and also checks
+    /// whether the holder's kernel answers for the VIP.
     pub(super) fn update(&mut self, now: Uptime, election: &Election, peer_link: &PeerLink) {
         self.allowlist.set(election.peers().map(|(peer, _)| peer).collect());
 

@@ -45,8 +45,8 @@ pub struct Beacon {
 pub enum MessageBody {
     /// Broadcast by every node.
     Beacon(Beacon),
-    /// Part of the holder's list of client connections. The holder sends it to each peer, and sends it to its successor
-    /// after releasing the VIP.
+    /// Part of the holder's list of client connections. The holder sends the list to each peer. After releasing the
+    /// VIP, it sends a final list to its successor.
     Clients(Vec<ClientConnection>),
 }
 

@@ -33,7 +33,7 @@ const SOCKET_BUFFER_SIZE: usize = 1 << 20;
 const MAX_READS_PER_STEP: usize = 512;
 
 const MAX_PEERS: usize = 16;
-/// How long a peer stays verified after its last beacon. This is longer than the election remembers a peer.
+/// How long a peer stays verified after its last beacon. This is longer than the election's own timeout for a peer.
 const PEER_RETENTION: Duration = Duration::from_secs(15);
 pub(super) const MAX_SESSIONS: usize = 32;
 const SESSION_RETENTION: Duration = Duration::from_secs(2);

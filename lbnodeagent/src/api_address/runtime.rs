@@ -29,8 +29,8 @@ use crate::vips::neighbor::{Mac, NeighborAnnouncer};
 
 /// The time between steps while a takeover is in progress.
 const BUSY_STEP_INTERVAL: Duration = Duration::from_millis(10);
-/// How often the VIP's lifetime is refreshed. The process can pause for the lifetime minus this interval without losing
-/// the VIP.
+/// How often the VIP's lifetime is refreshed. The process can pause without losing the VIP, as long as the pause is
+/// shorter than the lifetime minus this interval.
 const LIFETIME_REFRESH_INTERVAL: Duration = Duration::from_millis(1500);
 /// How many times a former holder sends its final client list to its successor.
 const FORMER_LIST_REPEATS: u8 = 2;
@@ -300,7 +300,8 @@ impl<'p, 'a> Participant<'p, 'a> {
             }
         }
 
-        // A peer has returned, and the clients that run on it have missed the earlier wakeup rounds.
+        // A peer has returned. The clients that run on it missed the earlier attempts to reset their connections, so
+        // try again.
         if self.election.peers().count() > peer_count {
             self.process.wake_schedule.repeat_rounds();
         }
@@ -334,7 +335,7 @@ impl<'p, 'a> Participant<'p, 'a> {
     /// Removes the VIP from this node, and closes the connections to it.
     fn release_address(&mut self, now: Uptime) {
         // Close local connections first. A local IPv6 client also uses the VIP as its source address, so no other node
-        // can wake it. Closing the server's end of the connection resets it.
+        // can reach it to reset its connection. Closing the server's end resets the connection instead.
         let flags = self.process.flags;
         let addresses = &flags.addresses.all;
         list_and_close(addresses, |ClientConnection(client, port)| {

@@ -1,8 +1,9 @@
 //! Decides when a new holder may announce the control-plane VIP.
 //!
-//! A standby that is cut off can't tell that from a failed holder, so it takes the VIP. If its link then recovered just
-//! before an announcement, it would attract the healthy holder's clients and reset their connections. A new holder
-//! therefore first needs evidence that its link works, and then probes whether another host answers for the VIP.
+//! To a standby that is cut off, the holder appears to have failed, so the standby takes the VIP. If its link then
+//! recovered just before an announcement, it would attract the healthy holder's clients and reset their connections. A
+//! new holder therefore first needs evidence that its link works, and then probes whether another host answers for the
+//! VIP.
 
 use std::time::Duration;
 
@@ -11,20 +12,20 @@ use decisions::Uptime;
 /// How long to wait for a reply to the probe. This delays every failover, so it is short. A kernel on the same link
 /// replies within a millisecond.
 const ANSWER_WAIT: Duration = Duration::from_millis(10);
-/// If the first evidence of a working link takes longer than this, the link was probably down, and another holder may
-/// exist.
+/// If no host on the link replies within this time, the link was probably down, and another holder may exist.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(100);
-/// If another holder may exist, wait long enough for two of its beacons, so that the election can choose between the
-/// two holders.
+/// How long to wait if another holder may exist. This is long enough to receive two of its beacons, so that the
+/// election can choose between the two holders.
 const BEACON_WAIT: Duration = Duration::from_millis(600);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What this node has learned about its link since the last poll.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkEvidence {
-    /// Another host is reachable, or this node knows of no host that should be.
+    /// Whether the link is known to work, because another host is reachable. This is also true if this node knows of no
+    /// host that it could probe.
     pub is_connected: bool,
-    /// Another host has answered for the VIP.
+    /// Whether another host has answered for the VIP.
     pub is_contested: bool,
 }
 

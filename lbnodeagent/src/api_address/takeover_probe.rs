@@ -89,8 +89,9 @@ impl TakeoverProbe {
     }
 }
 
-/// Summarises the received claims. A peer's claim to the VIP doesn't count as a conflict, because its failure detector
-/// probes every new holder for the VIP. If the peer really holds the VIP, its beacons will say so.
+/// Summarises the received ARP and NDP packets. A peer's packet about the VIP doesn't count as a conflict, because the
+/// peer's failure detector sends probes for the VIP to every new holder. If the peer really holds the VIP, its beacons
+/// will say so.
 fn collect_evidence(
     claims: impl Iterator<Item = (IpAddr, Mac)>,
     address: IpAddr,

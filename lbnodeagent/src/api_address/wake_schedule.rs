@@ -16,8 +16,8 @@ use super::message::ClientConnection;
 pub const MAX_CLIENTS: usize = 4096;
 /// A connection is forgotten after it has been missing from the holder's lists for this long.
 const LIST_RETENTION: Duration = Duration::from_secs(3);
-/// The time between a holder's client lists. A longer gap only ages the remembered connections by this much, because
-/// nobody wakes the clients while there is no holder.
+/// The time between the holder's lists of client connections. A longer gap between two lists only counts as this long
+/// when old connections are expired, because no node resets them while there is no holder.
 pub(super) const CLIENT_LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The wait after each round of announcements. The last round comes after a killed holder's VIP has expired. The waits
@@ -28,25 +28,26 @@ const ROUND_WAITS: [Duration; 4] = [
     Duration::from_secs(2),
     Duration::from_secs(3),
 ];
-/// How many of the initial announcement rounds also wake the clients.
+/// How many of the initial announcement rounds also reset the connections of the former holder's clients.
 const WAKING_ROUNDS: usize = 3;
-/// The time between later announcements, since switches usually forget a MAC address after five minutes. The first of
-/// these rounds also discards the client list.
+/// The time between announcements after the initial rounds. Switches usually forget a MAC address after five minutes.
+/// The remembered client connections are discarded at the first periodic announcement.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
-/// The minimum time between rounds, however often new lists arrive.
+/// The minimum time between rounds of announcements, however often new client lists arrive.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// With a poll every 10 ms, this limit spreads a full client list over about a third of a second.
 const MAX_SEGMENTS_PER_POLL: usize = 128;
-/// A token bucket limits how many segments forged lists can trigger. It allows a burst of about two full takeovers, and
-/// then 200 segments per second.
+/// A token bucket limits how many TCP segments an attacker can trigger with forged client lists. It allows a burst of
+/// about two full takeovers, and then 200 segments per second.
 const SEGMENT_COST: Duration = Duration::from_millis(5);
 const MAX_SEGMENT_CREDIT: Duration = Duration::from_mins(5);
 
 /// What the caller should send after one poll.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WakeWork {
-    /// Whether to announce the VIP. Do this before waking clients, so that their replies reach this node.
+    /// Whether to announce the VIP. Do this before sending segments to the clients, so that their replies reach this
+    /// node.
     pub should_announce: bool,
     pub connections: Vec<ClientConnection>,
 }
@@ -59,10 +60,10 @@ pub struct WakeSchedule {
     list_clock: Uptime,
     last_list_at: Uptime,
     has_new_list: bool,
-    /// The number of rounds since the takeover or the latest list, and the time of the last round. `None` while this
-    /// node isn't the holder.
+    /// The number of announcement rounds since the takeover or the latest client list, and the time of the last round.
+    /// `None` while this node isn't the holder.
     rounds: Option<(usize, Uptime)>,
-    /// The connections that haven't been woken yet in the current round.
+    /// The connections whose clients haven't been sent a segment yet in the current round.
     queue: Vec<ClientConnection>,
     /// When the token bucket will be full again.
     refilled_at: Uptime,
@@ -83,7 +84,7 @@ impl WakeSchedule {
     }
 
     /// Records the connections that this node closed when it released the VIP, in case it becomes the next holder too.
-    /// Older entries are kept if there is room, because this node may have lost the VIP before it could wake them.
+    /// Older entries are kept if there is room, because this node may have lost the VIP before it could reset them.
     pub fn record_release(&mut self, connections: &[ClientConnection]) {
         if self.listed.len() + connections.len() > MAX_CLIENTS {
             self.listed.clear();
@@ -91,7 +92,7 @@ impl WakeSchedule {
         self.add_connections(connections);
     }
 
-    /// Restarts the rounds, for when clients may have become reachable since the previous ones.
+    /// Restarts the announcement rounds. Call this when clients may have become reachable since the previous rounds.
     pub const fn repeat_rounds(&mut self) {
         self.has_new_list = true;
     }
@@ -105,8 +106,8 @@ impl WakeSchedule {
         self.has_new_list = true;
     }
 
-    /// Returns the announcements and wakeups that are due. While another node also holds the VIP (`has_rival`), its
-    /// lists don't restart the rounds.
+    /// Returns the announcements and connection resets that are due. While another node also holds the VIP
+    /// (`has_rival`), that node's client lists don't restart the announcement rounds.
     pub fn poll(&mut self, now: Uptime, has_address: bool, has_rival: bool) -> WakeWork {
         if !has_address {
             (self.rounds, self.queue) = (None, Vec::new());
@@ -127,7 +128,7 @@ impl WakeSchedule {
             if round > ROUND_WAITS.len() {
                 self.listed.clear();
             }
-            // Don't refill the queue until it is empty, so that every client gets woken even if a round runs long.
+            // Don't refill the queue until it is empty, so that every client gets a segment even if a round runs long.
             if round < WAKING_ROUNDS && self.queue.is_empty() {
                 self.queue.extend(self.listed.keys());
             }

@@ -71,8 +71,8 @@ impl BgpNode {
         Some(interface)
     }
 
-    /// Chooses the node's source IP for a session with `peer`. With `None`, the daemon uses the outgoing link's
-    /// address, and also accepts connections to the node's other addresses.
+    /// Chooses the node's source IP for a session with `peer`. If this returns `None`, the daemon uses the outgoing
+    /// link's address, and also accepts connections to the node's other addresses.
     fn source_address(&self, peer: IpAddr, is_required: bool) -> Option<IpAddr> {
         let has_family = |own: &IpAddr| own.is_ipv4() == peer.is_ipv4();
         let source = match self.routes.subnet_of(peer) {
@@ -244,7 +244,7 @@ impl BgpSession {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SessionPlan {
     settings: DaemonSettings,
-    /// If there are any problems, the node keeps its last valid settings.
+    /// The errors in the LBNodeAgent. If there are any, the node keeps its last valid settings.
     problems: Vec<String>,
     /// Each warning affects only one neighbor, so the other settings are still applied.
     warnings: Vec<String>,
@@ -455,8 +455,8 @@ fn resolve_peers(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<Vec<SessionPe
             Err(format!("node {} has no default gateway", node.name))
         }
         (Some("gateway"), None) => {
-            // If `families` is set, prefer gateways in those families. Use another family's gateway only if the node
-            // has none of them.
+            // If `families` is set, prefer gateways in those families. Only use another family's gateway if the node
+            // has no gateway in the listed families.
             let is_listed = |ip: IpAddr| {
                 neighbor
                     .families

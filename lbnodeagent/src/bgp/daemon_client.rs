@@ -118,7 +118,7 @@ async fn query_bird<S: AsyncRead + AsyncWrite + Unpin>(mut bird: BirdClient<S>) 
 
     let mut sessions = Vec::new();
     for protocol in bird::parse_protocols(&bird.query(bird::SHOW_PROTOCOLS).await?) {
-        // If the session carries both IP families, this holds the prefixes of both.
+        // If the session carries both IP families, this set includes the prefixes of both.
         let mut prefixes = Ok(BTreeSet::new());
         let mut down = Err(protocol.state_text);
         if protocol.channels.iter().any(|(_, is_up)| *is_up) {

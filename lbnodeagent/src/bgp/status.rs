@@ -104,7 +104,7 @@ pub struct SessionState {
     pub is_bfd_up: Option<bool>,
 }
 
-/// The state that is shown for an address family that an established session doesn't carry.
+/// The state to show for an address family that isn't in use although the session is established.
 pub(super) const FAMILY_NOT_NEGOTIATED: &str = "the neighbor has not enabled this address family";
 
 fn is_down(state: &str) -> bool {
@@ -244,8 +244,8 @@ impl UnadvertisedCause {
         self.into()
     }
 
-    /// The key for deduplicating events: a Service gets a new event when it changes. Having no neighbors gets its own
-    /// key, because that is how a restarted daemon looks until it is configured.
+    /// The key for deduplicating events: a Service gets a new event when the key changes. A daemon without neighbors
+    /// has its own key, because a restarted daemon has none until it is configured.
     pub(crate) fn event_key(&self) -> &'static str {
         match self {
             Self::NoSession(sessions) if sessions.is_empty() => "no-neighbor",
@@ -357,8 +357,9 @@ pub struct UnadvertisedDebouncer {
 }
 
 impl UnadvertisedDebouncer {
-    /// Records the current causes, and returns the reported causes if they have changed. While the same sessions stay
-    /// down, a cause keeps the details from its first report, because those sessions keep cycling through states.
+    /// Records why each VIP currently isn't advertised. Returns the causes to report, if those have changed. While the
+    /// same sessions stay down, a cause keeps the details from its first report, because those sessions keep cycling
+    /// through states.
     pub fn update(
         &mut self,
         now: Uptime,

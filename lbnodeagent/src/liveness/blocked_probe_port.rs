@@ -49,8 +49,9 @@ pub struct OverruledTargets {
 }
 
 impl BlockedPortDetector {
-    /// Changes a `Silent` state to `Unknown` if gossip shows that the peer is alive, and updates the list of blocked
-    /// peers. Only continuously probed targets are reported as blocked, so that only a few nodes report each peer.
+    /// Changes a `Silent` state to `Unknown` if gossip shows that the peer is alive, and updates the list of peers
+    /// whose probe port is blocked. Only continuously probed targets are put on that list, so that only a few nodes
+    /// report each peer.
     pub fn review_peer_states(
         &mut self,
         now: Uptime,
@@ -124,8 +125,8 @@ impl BlockedPortDetector {
         waits.into_iter().min()
     }
 
-    /// Records that the target's agent replies. If the target is still reported, returns the time until the report is
-    /// cleared.
+    /// Records that the target's agent replies. If the target is still reported as blocked, returns the time until the
+    /// report is cleared.
     fn record_answer(&mut self, now: Uptime, target: &ProbeTarget) -> Option<Duration> {
         let entry = self.blocked.get_mut(target)?;
         let age = now.saturating_duration_since(*entry.recovered_at.get_or_insert(now));
@@ -136,8 +137,8 @@ impl BlockedPortDetector {
         None
     }
 
-    /// Records that the target's agent doesn't reply. If the target isn't reported yet, returns the time until it will
-    /// be.
+    /// Records that the target's agent doesn't reply. If the target isn't reported as blocked yet, returns the time
+    /// until it will be.
     fn record_no_answer(&mut self, now: Uptime, target: &ProbeTarget, has_kernel_answer: bool) -> Option<Duration> {
         let entry = self.blocked.entry(target.clone()).or_insert(BlockedTarget {
             since: now,
@@ -189,8 +190,8 @@ impl BlockedPortDetector {
     }
 }
 
-/// Whether gossip shows that the probed address works. Either the member gossips from that address, or it reports that
-/// it reaches its gateway from there, as it does if the switch uses port isolation.
+/// Whether gossip shows that the probed address works. It does if the member gossips from that address. It also does if
+/// the member reports that it reaches its gateway from that address, which covers switches with port isolation.
 fn is_known_to_work(target: &ProbeTarget, members: &LiveMembers) -> bool {
     let member = members.get(&target.node);
     let mut health = member.into_iter().flat_map(|member| &member.meta.health);

@@ -58,10 +58,10 @@ impl MemberRecord {
 impl MemberHistory {
     /// Updates the history, and returns all candidates except this node.
     ///
-    /// If this node is a newcomer, other starting nodes count as candidates too. Otherwise every node would take every
-    /// VIP when a cluster starts. If this node is already running, it uses a starting peer's metadata from before the
-    /// restart, or ignores the peer if there is none. This ensures that it releases a VIP only after the peer has taken
-    /// it.
+    /// If this node has only just started, other starting nodes count as candidates too. Otherwise every node would
+    /// take every VIP when a cluster starts. If this node is already running, it uses a starting peer's metadata from
+    /// before the restart, or ignores the peer if there is none. This ensures that a running node releases a VIP only
+    /// after the peer has taken it.
     pub fn update_candidates(
         &mut self,
         now: Uptime,
@@ -163,8 +163,8 @@ impl MemberHistory {
     }
 }
 
-/// Whether a node supports DSR. A starting agent is assumed to, because it tests its kernel and immediately notifies
-/// all members if the test fails.
+/// Whether a node supports DSR. A starting agent is assumed to support it, because it tests its kernel and immediately
+/// notifies all members if the test fails.
 const fn can_forward(meta: &NodeMeta) -> bool {
     meta.reaches_pods || meta.generation == 0 || (meta.is_starting && meta.reads_selectors)
 }

@@ -25,7 +25,7 @@ use decisions::placement::peer_state::OFF_LINK_INDEX;
 use crate::liveness::detector::{PeerState, PeerStates};
 use crate::liveness::members::LiveMembers;
 
-/// How long a dead node's kernel must reply to probes before the node counts as alive, if its agent doesn't return.
+/// If a dead node's kernel replies to probes for this long, the node counts as alive again even without its agent.
 const RECOVERY_DELAY: Duration = Duration::from_secs(30);
 const MIN_RECHECK_DELAY: Duration = Duration::from_millis(100);
 
@@ -60,7 +60,8 @@ pub struct DeadNodeDetector {
     suspects: SuspectNodes,
     /// The suspects whose kernels don't reply to the failure detector.
     silent: BTreeSet<String>,
-    /// The suspects that have failed a probe, each with the time at which it started to reply again, if it has.
+    /// The suspects that have failed a probe. If a suspect has since started to reply again, the value is the time of
+    /// its first reply.
     recovering: BTreeMap<String, Option<Uptime>>,
 }
 
@@ -119,7 +120,7 @@ impl DeadNodeDetector {
     }
 
     /// Returns the dead nodes, and how soon to call this again. Open connections to a node's Pods are reset once it has
-    /// been a suspect for `reset_after`, or never if that is `None`.
+    /// been a suspect for `reset_after`. If that is `None`, they are never reset.
     pub fn find_dead_nodes(
         &mut self,
         now: Uptime,

@@ -20,10 +20,10 @@ use crate::liveness::timers::{
 
 /// The poll interval grows by this much per peer, which limits a node to ten polls per second in a large cluster.
 const POLL_INTERVAL_PER_PEER: Duration = Duration::from_millis(100);
-/// The epoch of a node that may be cut off. Another node is probably serving its clients, so this is the lowest epoch,
-/// which loses every conflict.
+/// The epoch of a node that may be cut off. If two nodes hold the same VIP, the higher epoch wins. This is the lowest
+/// epoch, because another node is probably serving the clients.
 const CUT_OFF_EPOCH: u64 = 0;
-/// The epoch of a connected node that hasn't taken a VIP yet.
+/// The epoch of a connected node that hasn't taken a VIP yet. If two nodes hold the same VIP, the higher epoch wins.
 const FIRST_EPOCH: u64 = 1;
 
 /// Whether and how a peer can be reached, according to gossip and the failure detector.
@@ -42,7 +42,7 @@ impl PeerContact {
     }
 }
 
-/// What an election means for this node's hold on a VIP.
+/// The effect of an election on whether this node holds a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VipOutcome {
     Held,
@@ -54,9 +54,9 @@ pub(crate) enum VipOutcome {
 #[derive(Debug)]
 struct PeerSession {
     contact: PeerContact,
-    /// The version of the peer's list that this node has stored.
+    /// The version of the peer's VIP list that this node has stored.
     received: ListVersion,
-    /// The version of this node's list that the peer has acknowledged.
+    /// The version of this node's VIP list that the peer has acknowledged.
     acknowledged: ListVersion,
     last_request_at: Uptime,
     is_poll_due: bool,
@@ -68,8 +68,8 @@ struct PeerSession {
     has_timed_out: bool,
 }
 
-/// A wait for a peer's current list. A reply alone doesn't end it: a peer that holds VIPs must also be reachable,
-/// because the election ignores unreachable holders.
+/// Tracks the wait for a peer's current VIP list. If the peer holds VIPs, a reply isn't enough to end the wait. The
+/// peer must also be reachable, because the election ignores unreachable holders.
 #[derive(Clone, Copy, Debug)]
 struct ListWait {
     since: Uptime,
@@ -147,12 +147,12 @@ pub(crate) struct HolderExchange {
     node: String,
     takeover_delay: Duration,
     table: HolderTable,
-    /// The version of this node's list.
+    /// The version of this node's VIP list.
     version: ListVersion,
     highest_epoch: u64,
     sessions: BTreeMap<String, PeerSession>,
     is_cut_off: bool,
-    /// Set while this node waits for its peers' lists because they may have taken its VIPs without its knowledge.
+    /// Set while this node waits for its peers' VIP lists, because the peers may have taken over its VIPs unnoticed.
     is_catching_up: bool,
     startup_grace_ends_at: Option<Uptime>,
     subnet_grace_ends_at: BTreeMap<IpNet, Uptime>,
@@ -220,7 +220,7 @@ impl HolderExchange {
                 }
                 (true, false) if !self.is_catching_up => session.wait = None,
                 // Poll the peer as soon as contact gets worse. If messages no longer get through, both agents must time
-                // out at the same time, because one then releases the VIPs that the other takes.
+                // out together, because the timeout makes one of them release the VIPs that the other takes.
                 (true, true) => session.is_poll_due |= contact.is_worse_than(session.contact),
                 _ => {}
             }
@@ -245,13 +245,15 @@ impl HolderExchange {
         }
     }
 
-    /// Starts a grace period after this agent's start, in which the VIPs' holders may still be starting too.
+    /// Starts the grace period that follows this agent's startup. During it, the nodes that hold the VIPs may still be
+    /// starting too.
     pub(crate) fn start_startup_grace(&mut self, now: Uptime) {
         self.startup_grace_ends_at = Some(now + RETURN_GRACE);
         self.table.has_just_started = true;
     }
 
-    /// Starts a grace period after this node has regained `subnet`, in which its peers may be about to regain it too.
+    /// Starts the grace period that follows this node's return to `subnet`. During it, the peers may be about to regain
+    /// the subnet too.
     pub(crate) fn start_subnet_grace(&mut self, now: Uptime, subnet: IpNet) {
         self.subnet_grace_ends_at.insert(subnet, now + RETURN_GRACE);
         self.table.regained_subnets.insert(subnet);

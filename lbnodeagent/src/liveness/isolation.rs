@@ -20,7 +20,8 @@ const API_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // The fields are independent.
 pub struct ContactEvidence {
-    /// Whether other nodes have addresses in this family, and the family is in use.
+    /// Whether the family is in use and other nodes have addresses in it. For the family that gossip uses, any other
+    /// node counts.
     pub has_peers: bool,
     /// Whether gossip uses this family. Gossip is sent continuously, so its absence indicates isolation even if no
     /// packet has ever arrived.

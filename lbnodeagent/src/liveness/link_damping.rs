@@ -46,8 +46,8 @@ impl LinkDamper {
     /// Applies damping to `snapshot`, and returns how soon to call this again.
     ///
     /// A link that has just come up is marked as having no carrier, except in the first call. A subnet that has just
-    /// appeared is marked as damped. So is a lost subnet while no other member is known, so that its VIPs aren't
-    /// mistaken for routed VIPs.
+    /// appeared is marked as damped. While no other member is known, a lost subnet is marked as damped too, so that its
+    /// VIPs aren't mistaken for routed VIPs.
     pub(crate) fn damp_links(
         &mut self,
         now: Uptime,

@@ -59,10 +59,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long [`Membership::set_meta`] waits for the change to be sent out.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Holder messages that are longer than this are sent over TCP. With headers and encryption, a message of this size
-/// fits in the minimum IPv6 MTU.
+/// A message that lists an agent's VIPs is sent over TCP if it is longer than this. With headers and encryption, a
+/// message of this size fits in the minimum IPv6 MTU.
 const MAX_DATAGRAM_MESSAGE_LEN: usize = 1100;
-/// If more received holder messages than this are queued, the oldest are dropped. Their senders will resend them.
+/// The maximum number of received VIP lists to queue. Beyond that, the oldest are dropped, and their senders will
+/// resend them.
 const MAX_QUEUED_MESSAGES: usize = 128;
 
 type GossipMemberlist = Memberlist<GossipTransport, GossipDelegate>;
@@ -293,17 +294,19 @@ impl Membership {
         self.live_members.borrow().clone()
     }
 
-    /// If a running agent refused this node's latest join attempt in [`Membership::keep_joined`], returns the reason.
+    /// Returns why a running agent refused this node's latest join attempt in [`Membership::keep_joined`], if one did.
     pub fn join_refusal(&self) -> Option<JoinRefusal> {
         *self.join_refusal.borrow()
     }
 
-    /// Subscribes to the holder messages that arrive after this call.
+    /// Subscribes to the messages in which peers report the VIPs that they hold. Only messages that arrive after this
+    /// call are received.
     pub fn holder_messages(&self) -> broadcast::Receiver<HolderMessage> {
         self.gossip.local.holder_messages.subscribe()
     }
 
-    /// Sends a holder message in the background. The recipient doesn't have to be a member. Delivery isn't guaranteed.
+    /// Sends a message about this node's VIPs in the background. The recipient doesn't have to be a member. Delivery
+    /// isn't guaranteed.
     pub fn send_holder_message(&self, to: SocketAddr, message: &HolderMessage) {
         let gossip = self.gossip.clone();
         let bytes = message.encode();
@@ -331,8 +334,8 @@ impl Membership {
             Error::NotRunning => return Err(GossipError::Left),
             Error::Transport(SocketError(error)) => match error.kind() {
                 ErrorKind::ConnectionRefused | ErrorKind::NetworkUnreachable => JoinFailure::Unreachable,
-                // If the peer can't decrypt the stream, it replies with an error that is encrypted with its own key,
-                // which this node can't decrypt either.
+                // If the peer can't decrypt the stream, it replies with an error. That reply is encrypted with the
+                // peer's own key, so this node can't decrypt it either.
                 ErrorKind::InvalidData => JoinFailure::KeyMismatch,
                 _ => JoinFailure::NoResponse,
             },
@@ -564,7 +567,8 @@ impl NodeDelegate for LocalNodeDelegate {
         state.encoded.clone()
     }
 
-    /// Handles a user message, which is either a stream announcement or a holder message.
+    /// Handles a message from another agent. It either gives notice of a TCP stream that the agent is about to open, or
+    /// reports the VIPs that the agent holds.
     async fn notify_message(&self, message: Cow<'_, [u8]>) {
         let stream = str::from_utf8(&message).ok().and_then(|text| text.parse().ok());
         if let Some(stream) = stream {

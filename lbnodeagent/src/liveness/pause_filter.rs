@@ -17,11 +17,11 @@ use crate::liveness::detector::{PeerState, PeerStates, ProbeTarget};
 use crate::liveness::members::LiveMembers;
 use crate::vips::kernel::Link;
 
-/// How many outages in a series each get the full delay. A virtual machine pauses twice when a snapshot is taken and
-/// then deleted.
+/// How many outages in quick succession get a full takeover delay of their own. This is two because a virtual machine
+/// pauses once when a snapshot is taken, and again when it is deleted.
 const MAX_PAUSES_IN_SERIES: u32 = 2;
 /// An outage is remembered for this multiple of its duration, but no longer than the takeover delay. Occasional brief
-/// stalls therefore don't form a series.
+/// stalls therefore don't count as flapping.
 const OUTAGE_MEMORY_FACTOR: u32 = 10;
 /// The minimum time to remember an outage, unless the takeover delay is shorter. The failure detector adapts its
 /// timeout to a flapping link, so it reports outages as shorter than they are, and misses some.
@@ -89,8 +89,8 @@ struct OutageSeries {
     started_at: Uptime,
     /// The start of the current outage.
     down_since: Option<Uptime>,
-    /// How many more outages get the full delay, including the current one. After that, the delay is measured from
-    /// `started_at`.
+    /// How many more outages get a full takeover delay of their own, including the current one. After that, the delay
+    /// is measured from `started_at`.
     pauses_left: u32,
     remembered_until: Uptime,
 }
@@ -122,7 +122,8 @@ impl OutageSeries {
             return;
         };
 
-        // If the outage caused a failover, the series only ends after a full delay without another outage.
+        // If the outage caused a failover, later outages get no new delay until the peer or link has stayed up for a
+        // whole takeover delay.
         if now >= self.delay_end(down_since, delay) {
             self.pauses_left = 0;
             self.remembered_until = now + delay;

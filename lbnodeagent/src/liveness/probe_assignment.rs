@@ -21,8 +21,8 @@ use crate::liveness::detector::{
 use crate::liveness::members::LiveMembers;
 use crate::vips::kernel::KernelSnapshot;
 
-/// The number of nodes that continuously probe each node in each of its subnets. If they fail together with that node,
-/// their predecessors in the ring detect its failure about 0.1 s later.
+/// The number of nodes that continuously probe each node in each of its subnets. If a node and its probers fail
+/// together, the nodes before them in the ring detect the failure about 0.1 s later.
 pub const PROBERS_PER_TARGET: usize = 2;
 
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,8 @@ pub struct AssignmentInput<'a> {
     pub kernel: &'a KernelSnapshot,
 }
 
-/// Computes this node's probe targets from the rings. These don't depend on which nodes own VIPs.
+/// Computes this node's probe targets from its position in each subnet's ring of nodes, and in the ring of all nodes.
+/// The targets don't depend on which nodes own VIPs.
 pub fn assign_ring_targets(input: &AssignmentInput<'_>) -> ProbeAssignment {
     let mut assignment = ProbeAssignment::new();
     for (link, subnet) in input.subnets {
@@ -62,8 +63,8 @@ pub fn assign_ring_targets(input: &AssignmentInput<'_>) -> ProbeAssignment {
     assignment
 }
 
-/// Adds the owners of the VIPs for which this node is the standby. An owner that isn't already a ring target is probed
-/// continuously.
+/// Adds a probe target for the owner of each VIP for which this node is the standby. If the owner wasn't a target
+/// already, it is probed continuously.
 pub fn add_owner_targets(ring_assignment: &ProbeAssignment, owner_targets: &ProbeTargets) -> ProbeAssignment {
     let mut assignment = ring_assignment.clone();
     for (target, neighbor_probe) in owner_targets {
@@ -109,7 +110,7 @@ impl<'a> AssignmentInput<'a> {
         ring.collect()
     }
 
-    /// Chooses the probe settings for each node in a ring. This node's successors are probed continuously if
+    /// Chooses the probe settings for each node in a ring. The next few nodes after this one are probed continuously if
     /// `allows_continuous` returns true for them.
     fn configure_ring(
         &self,
@@ -161,7 +162,7 @@ impl<'a> AssignmentInput<'a> {
             .collect()
     }
 
-    /// Returns the peers that have no subnet with enough other nodes to probe them.
+    /// Returns the peers whose subnets all have too few other nodes to probe them.
     fn nodes_in_sparse_subnets(&self) -> BTreeSet<&'a str> {
         let mut sizes: BTreeMap<IpNet, usize> = BTreeMap::new();
         for candidate in self.candidates.values() {

@@ -13,8 +13,8 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const SILENT_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a reply from a peer's kernel stays valid, if the peer is probed continuously.
 pub(crate) const KERNEL_ANSWER_TTL: Duration = Duration::from_secs(1);
-/// If a node is still a gossip member after it has been silent for this long, the failure detector is overruled. The
-/// delay is needed because a node that can send but not receive also rejoins the gossip briefly.
+/// If the failure detector has reported a node as silent for this long, but the node is still a gossip member, it is
+/// treated as alive. The delay is needed because a node that can send but not receive also rejoins the gossip briefly.
 pub(crate) const OVERRULE_DELAY: Duration = Duration::from_secs(5);
 
 // ---- Nodes that have left the gossip -------------------------------------------------------------
@@ -50,11 +50,11 @@ pub(crate) const TAKEOVER_NOTICE_PERIOD: Duration = Duration::from_millis(1500);
 /// but this timeout must outlast the restart of an API server or a switch. Otherwise all nodes could drop their VIPs at
 /// once.
 pub const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an owner waits before it reannounces its VIPs, after a long-departed node has claimed one. That node can
-/// take this long to notice that it is isolated and release the VIPs.
+/// If a node that left the gossip long ago announces a VIP, the owner waits this long before it reannounces its VIPs.
+/// The departed node can take this long to notice that it is isolated, and to release the VIPs.
 pub(crate) const LATE_RECLAIM_DELAY: Duration = Duration::from_secs(10);
-/// The minimum time between delayed reannouncements. It keeps two nodes that stay partitioned from announcing more
-/// often than the periodic announcements do.
+/// The minimum time between the reannouncements that follow `LATE_RECLAIM_DELAY`. In a lasting partition, it keeps two
+/// nodes from announcing a VIP more often than they would anyway.
 pub(crate) const LATE_RECLAIM_INTERVAL: Duration = Duration::from_mins(2);
 /// How often an isolated node probes the API server, and checks whether other hosts answer for its VIPs.
 pub(crate) const ISOLATION_PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -76,29 +76,29 @@ pub(crate) const MAX_RECOVERY_DELAY: Duration = Duration::from_millis(1500);
 pub(crate) const MEMBER_DISCOVERY_DELAY: Duration = Duration::from_millis(300);
 /// How long a link must be up before it carries VIPs. This allows for one ARP retry and a few rounds of gossip.
 pub(crate) const MIN_HOLD_DOWN: Duration = Duration::from_millis(1500);
-/// The longest that a recovered link is held down while this node waits to find other members.
+/// After a link recovers, this node keeps VIPs off it until it has found other members, but for no longer than this.
 pub(crate) const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
 /// An upper bound on the time that gossip needs to tell the other members that this node has lost a subnet.
 pub(crate) const LOSS_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
 // ---- Lists of held VIPs, for `preempt: false` ----------------------------------------------------
 
-/// How often an unanswered request is repeated.
+/// How often an unanswered request for a peer's VIP list is repeated.
 pub(crate) const LIST_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The minimum time between routine requests to a peer, while no list changes.
+/// The minimum time between routine requests for a peer's VIP list, while no list changes.
 pub(crate) const LIST_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a returning node waits for a peer that shows no sign of life. This allows for ARP retries, which take one
-/// second each. The timeout ends just after a request is repeated, which minimises the window in which a link can
-/// recover unnoticed.
+/// second each. The timeout ends just after a request is repeated, so a link is unlikely to recover between the last
+/// request and the timeout.
 pub(crate) const ABSENT_PEER_TIMEOUT: Duration = Duration::from_millis(2030);
-/// How long a running peer may fail to report its VIPs, in addition to the takeover delay. After that, both nodes fall
-/// back to the default hash-based election.
+/// How long to wait for a running peer to report its VIPs, in addition to the takeover delay. After that, both nodes
+/// fall back to the default hash-based election.
 pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a node starts or regains a subnet, it waits this long before it takes VIPs whose holders may be recovering at
 /// the same time.
 pub(crate) const RETURN_GRACE: Duration = Duration::from_secs(5);
 /// How long a node that may be cut off waits before it repeats a takeover announcement. It has to ask its peers first,
-/// which blocks further takeovers, so this delay lets the current failover finish.
+/// and it can't take over other VIPs while it waits for them. This delay lets the current failover finish first.
 pub(crate) const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

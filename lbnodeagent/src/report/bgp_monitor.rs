@@ -84,8 +84,8 @@ impl DaemonMonitor {
         self.timer.try_start(now, Some(self.next_poll))
     }
 
-    /// Records the result of a query. Returns the daemon's status, and the reasons why VIPs aren't advertised if those
-    /// have changed.
+    /// Records the result of a query. Returns the daemon's status. If the reasons why VIPs aren't advertised have
+    /// changed, it also returns the new reasons.
     pub fn record_snapshot(
         &mut self,
         now: Uptime,

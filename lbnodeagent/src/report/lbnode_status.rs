@@ -95,13 +95,13 @@ pub struct StatusInput<'a> {
     pub is_serving: bool,
     /// Why this node can't deliver connections to Pods, once that has lasted long enough to report.
     pub not_ready_problem: Option<(ProblemReason, String)>,
-    /// Describes a program that has mistaken a VIP for the node IP.
+    /// Describes how the kubelet or the CNI plugin has mistaken a VIP for the node IP.
     pub identity_problem: Option<(ProblemReason, String)>,
     /// Describes the health checks that this node fails.
     pub health_problem: Option<String>,
     /// Lists the members that respond to gossip but not to the failure detector.
     pub closed_port_problem: Option<String>,
-    /// Explains why the port filter isn't working, which exposes the node's own ports on its VIPs.
+    /// Explains why the port filter isn't working. Without the filter, the node's own ports are exposed on its VIPs.
     pub open_ports_problem: Option<String>,
     /// Explains why replies don't use the interface or gateway that a ServiceGroup specifies.
     pub reply_routing_problem: Option<String>,
@@ -175,8 +175,8 @@ fn list_gateways(kernel: &KernelSnapshot) -> BTreeSet<IpAddr> {
     default.chain(configured).filter(|ip| !is_link_local(ip)).collect()
 }
 
-/// Lists the interfaces in `numbered`, which maps names to node addresses, together with the interfaces that have
-/// unnumbered subnets.
+/// Lists the node's interfaces for the status. `numbered` maps interface names to the node's addresses. Interfaces that
+/// carry VIPs in a subnet where the node has no IP are listed too.
 fn list_interfaces(input: &StatusInput<'_>, mut numbered: BTreeMap<String, BTreeSet<IpNet>>) -> Vec<Interface> {
     let mut unnumbered = plan::unnumbered_subnets(input.kernel);
     unnumbered.retain(|_, _| input.is_serving);
@@ -277,8 +277,8 @@ fn to_strings(items: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
 }
 
 fn collect_problems(input: &StatusInput<'_>) -> Vec<NodeProblem> {
-    // If local VIPs are withheld because of a node IP mix-up, the interfaces only appear to be missing, so don't report
-    // that.
+    // If local VIPs are kept off this node because one was mistaken for the node IP, the interfaces only appear to be
+    // missing, so don't report that.
     let missing_interface = missing_interface_problem(input).filter(|_| input.identity_problem.is_none());
     let local = input.problem.clone().or(missing_interface);
     let bgp = input.routing.and_then(|daemon| daemon.configuration_problem.clone());
@@ -418,7 +418,7 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
     )
 }
 
-/// If this node has a configuration but no interface for local VIPs, explains why.
+/// Explains why this node has no interface for local VIPs. Returns `None` if it has one, or if no LBNodeAgent applies.
 fn missing_interface_problem(input: &StatusInput<'_>) -> Option<String> {
     let config = input.config?;
     if !plan::subnets_by_interface(input.kernel, config).is_empty() || !input.kernel.group_ranges.is_empty() {

@@ -36,8 +36,8 @@ const MAX_FRAMES_PER_POLL: usize = 4096;
 pub struct ConflictProbeParams {
     /// The addresses to probe, each with the link to probe it on and that link's MAC address.
     pub targets: Vec<AnnounceTarget>,
-    /// Hosts that have already claimed some of the targets. If this isn't empty, the targets aren't probed, and only
-    /// these hosts are identified.
+    /// Hosts that have already announced some of the target addresses. If this isn't empty, the targets aren't probed.
+    /// The probe then only checks whether these hosts are nodes.
     pub claims: BTreeMap<IpAddr, Mac>,
     /// Replies from these MAC addresses are ignored.
     pub local_macs: BTreeSet<Mac>,
@@ -46,8 +46,8 @@ pub struct ConflictProbeParams {
     pub peer_macs: BTreeSet<Mac>,
     /// The IPs of the other nodes. A host that answers for one of them is identified as that node.
     pub node_addresses: BTreeSet<IpAddr>,
-    /// The hosts that an earlier probe has already checked. Each is only probed for the given node IP, if any, rather
-    /// than for all of `node_addresses`.
+    /// The hosts that an earlier probe has checked, each with the one node IP to probe it for, or `None` to skip it.
+    /// Other hosts are probed for all of `node_addresses`.
     pub known_hosts: BTreeMap<Mac, Option<IpAddr>>,
 }
 
@@ -166,7 +166,7 @@ async fn send_round(announcer: &NeighborAnnouncer, targets: &[(AnnounceTarget, O
     sleep(wait).await;
 }
 
-/// Collects the claims that arrive during a probe.
+/// Collects the ARP and NDP packets that show, during a probe, that a host is using an address.
 struct ClaimCollector {
     listeners: Vec<ClaimListener>,
     received: BTreeSet<(IpAddr, Mac)>,

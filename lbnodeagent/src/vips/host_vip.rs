@@ -1,16 +1,16 @@
-//! Handles an agent whose own host address is a VIP, which happens if the kubelet had mistaken a VIP for the node IP
-//! when it started the agent.
+//! Handles the case in which the agent's own host address is a VIP. This happens if the kubelet had mistaken a VIP for
+//! the node IP when it started the agent.
 //!
-//! The agent gossips from that address, so the members lose contact with it when the VIP leaves the node. It would
-//! still answer their probes, and keep its share of the VIPs. The agent therefore exits, and the kubelet restarts it
-//! with another address.
+//! The agent gossips from that address, so the members lose contact with it when the VIP leaves the node. The agent
+//! would still answer their probes, and keep its share of the VIPs. The agent therefore exits, and the kubelet restarts
+//! it with another address.
 
 use std::net::IpAddr;
 
 use super::kernel::{KernelClient, KernelError};
 
-/// If `host` is currently a VIP on this node, waits until it is removed. Otherwise this only returns if there is an
-/// error.
+/// Waits until the VIP `host` is removed from this node. If `host` isn't a VIP on this node, this only returns if there
+/// is an error.
 pub async fn wait_for_removal(host: IpAddr) -> Result<(), KernelError> {
     let kernel = KernelClient::connect()?;
     if !has_vip(&kernel, host).await? {

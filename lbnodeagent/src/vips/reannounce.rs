@@ -18,11 +18,11 @@ use crate::vips::neighbor::AnnounceTarget;
 /// The local VIPs that this node holds and announces.
 pub type AnnouncedVips = BTreeMap<IpAddr, AnnounceTarget>;
 
-/// The time from the end of one refresh to the start of the next. Switches usually forget a MAC address after five
-/// minutes (IEEE 802.1Q section 8.8.3).
+/// All VIPs are reannounced periodically. This is the time from the end of one pass to the start of the next. Switches
+/// usually forget a MAC address after five minutes (IEEE 802.1Q section 8.8.3).
 const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
-/// The wait after each round of a reclaim. If another reclaim is requested in the meantime, it starts after the last
-/// wait.
+/// After another node has announced this node's VIPs, they are reannounced in several rounds. These are the waits after
+/// each round. If another reannouncement is requested in the meantime, it starts after the last wait.
 const RECLAIM_WAITS: [Duration; 3] = [
     Duration::from_millis(250),
     Duration::from_millis(750),
@@ -33,23 +33,23 @@ const RECLAIM_WAITS: [Duration; 3] = [
 #[derive(Debug, Default)]
 pub struct ReannounceSchedule {
     deadline: Option<Uptime>,
-    /// During a reclaim, the number of rounds sent so far.
+    /// The number of rounds sent so far, while the VIPs are being reannounced because another node has announced them.
     reclaim_rounds: Option<usize>,
     is_reclaim_requested: bool,
-    /// The VIPs that the current refresh hasn't announced yet, in reverse order.
+    /// The VIPs that the current periodic refresh hasn't announced yet, in reverse order.
     pending: Vec<IpAddr>,
 }
 
 impl ReannounceSchedule {
-    /// Starts a refresh now, unless a refresh or reclaim is already in progress.
+    /// Starts the periodic reannouncement of all VIPs now, unless they are already being reannounced.
     pub fn refresh(&mut self, now: Uptime) {
         if self.reclaim_rounds.is_none() && self.pending.is_empty() {
             self.deadline = Some(now);
         }
     }
 
-    /// Returns the VIPs to announce now. If `reclaim` is set, it starts several rounds that each announce all VIPs. A
-    /// refresh announces only one VIP at a time.
+    /// Returns the VIPs to announce now. Setting `reclaim` starts several rounds that each announce all VIPs.
+    /// Otherwise, the periodic refresh announces one VIP at a time.
     pub fn poll(
         &mut self,
         now: Uptime,
@@ -96,7 +96,7 @@ impl ReannounceSchedule {
         next.and_then(|ip| announced.get(&ip)).into_iter().copied().collect()
     }
 
-    /// Whether a reclaim is in progress.
+    /// Whether the VIPs are currently being reannounced because another node has announced them.
     pub const fn is_reclaiming(&self) -> bool {
         self.reclaim_rounds.is_some()
     }

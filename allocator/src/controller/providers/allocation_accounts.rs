@@ -11,7 +11,7 @@ use decisions::allocation::ledger::Ledger;
 use crate::controller::service_cache::KeyedService;
 use crate::ipam::ReleaseTarget;
 
-/// The next action that is needed to make an account match its Service.
+/// The next step in bringing an IPAM provider's allocation in line with its Service.
 pub(super) enum AllocationAccountAction<'a> {
     None,
     Release(ReleaseTarget),
@@ -22,8 +22,8 @@ pub(super) enum AllocationAccountAction<'a> {
     Close,
 }
 
-/// Decides the next action for an account. `in_use` are the Service's addresses in the ledger and in its status.
-/// `is_awaited` says whether the Service is waiting for this group's provider.
+/// Decides what to do next with a Service's allocation at one IPAM provider. `in_use` are the Service's addresses in
+/// the ledger and in its status. `is_awaited` says whether the Service is waiting for this group's provider.
 pub(super) fn next_account_action<'a>(
     account: &IpamReservation,
     group: &str,
@@ -53,8 +53,8 @@ pub(super) fn next_account_action<'a>(
     }
 }
 
-/// Adds the addresses that a Service got from providers to its accounts. If the Service has no record, they are taken
-/// from its status, unless another controller wrote that status (`is_foreign`).
+/// Records in the ledger which addresses a Service got from IPAM providers. If the Service has no condition that lists
+/// its granted addresses, they are taken from its status, unless another controller wrote that status (`is_foreign`).
 pub(super) fn adopt_into_accounts(ledger: &mut Ledger, service: &KeyedService, is_foreign: bool) {
     let granted = Granted::read(service);
     let (addresses, groups): (Vec<IpAddr>, Vec<&str>) = match &granted {
@@ -87,7 +87,8 @@ pub(super) fn has_finalizer(service: &KeyedService, group: &str) -> bool {
     reservation_groups(service).any(|name| name == group)
 }
 
-/// Whether the API server would accept a new finalizer, and the cached Service would then include it.
+/// Whether a finalizer can be added to the Service. That isn't the case if the Service is being deleted, or if its IPAM
+/// finalizers are ignored because a user has forged too many.
 fn can_add_finalizer(service: &KeyedService) -> bool {
     service.metadata.deletion_timestamp.is_none() && !has_forged_finalizers(service)
 }

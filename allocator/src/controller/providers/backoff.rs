@@ -42,8 +42,9 @@ impl ProviderBackoffs {
         self.0.insert(call, CallBackoff { failures, until, error });
     }
 
-    /// Clears a call's backoff, and immediately retries the group's other calls that are now likely to succeed. These
-    /// are the calls that got no response and, after a release, those that found the pool exhausted.
+    /// Clears a call's backoff, and immediately retries the group's other calls that are now likely to succeed. A call
+    /// is retried if it got no response. After a successful release, a call is also retried if it found the pool
+    /// exhausted.
     pub(super) fn record_success(&mut self, ctx: &mut Context, succeeded: &ProviderCallKey) {
         self.cancel(ctx, succeeded.clone());
 

@@ -13,9 +13,9 @@ use decisions::Uptime;
 use crate::vips::conflict_probe::AnsweringHost;
 use crate::vips::neighbor::frame::Mac;
 
-/// The minimum time between two questions to the same host.
+/// The minimum time between two requests that check whether the same host has a node IP.
 const HOST_QUESTION_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum time between any two questions, across all hosts.
+/// The minimum time between any two requests for node IPs, across all hosts.
 const QUESTION_SPACING: Duration = Duration::from_secs(1);
 /// How long a host is remembered after the last probe of its addresses.
 const HOST_TTL: Duration = Duration::from_mins(1);
@@ -30,15 +30,15 @@ pub(super) struct KnownHosts {
 #[derive(Debug)]
 struct KnownHost {
     node_address: Option<IpAddr>,
-    /// The number of questions sent so far, which selects the node IP for the next one.
+    /// The number of requests for node IPs that have been sent so far. It selects the node IP for the next request.
     questions: usize,
     asked_at: Uptime,
     probed_at: Uptime,
 }
 
 impl KnownHosts {
-    /// Returns the hosts in `expected` that are already known. At most one of them is paired with a node IP to question
-    /// it about.
+    /// Returns the hosts in `expected` that are already known. At most one of them is paired with a node IP. The probe
+    /// asks that host for the IP, to find out whether the host is a node.
     pub(super) fn plan_questions(
         &mut self,
         now: Uptime,
@@ -56,8 +56,8 @@ impl KnownHosts {
             questions.insert(*mac, None);
         }
 
-        // To avoid starvation, only the host that has waited longest may be questioned. If it isn't part of this probe,
-        // no host is.
+        // To avoid starvation, only the host that has waited longest may be asked for a node IP. If that host isn't
+        // part of this probe, no host is asked.
         let foreign = self.hosts.iter_mut().filter(|(_, host)| host.node_address.is_none());
         if let Some((mac, host)) = foreign.min_by_key(|(_, host)| host.asked_at)
             && let Some(question) = questions.get_mut(mac)

@@ -271,8 +271,8 @@ impl FrrConfig {
         (old.asn, &old.options, &old.source) != (self.asn, &self.options, &self.source)
     }
 
-    /// Returns the commands that enable deferred BFD, and that restart sessions that FRR won't open by itself. `states`
-    /// is the reply to `show bgp neighbors json`. There are two cases of stalled sessions:
+    /// Returns the commands that restart stalled sessions, and enable BFD for neighbors that were added without it.
+    /// `states` is the reply to `show bgp neighbors json`. FRR won't open a session by itself in two cases:
     ///
     /// - FRR 10.3 doesn't open a session while BFD is down, but many routers only start BFD once the session is up. If
     ///   `may_pause_bfd` is set, the session is restarted without BFD, and the next call enables BFD again.

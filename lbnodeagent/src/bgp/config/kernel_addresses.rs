@@ -1,5 +1,5 @@
-//! Extracts the node addresses and VIP prefixes that the routing daemon's configuration depends on from a kernel
-//! snapshot.
+//! Reads a kernel snapshot to find the node addresses and VIP prefixes that the routing daemon's configuration depends
+//! on.
 
 use std::collections::BTreeSet;
 use std::iter::successors;

@@ -1,10 +1,12 @@
-//! Decides for which sessions the routing daemon listens on TCP port 179.
+//! Decides which sessions need the routing daemon to listen on TCP port 179.
 //!
-//! The CNI plugin may need that port for its own BGP daemon, and may start later. The routing daemon therefore only
-//! makes outgoing connections, unless its settings require listening, or a neighbor is trying to connect while the
-//! outgoing connections fail. The second case is a heuristic, because a wrong password has the same symptoms. For that
-//! reason, it never restarts FRR while a session is up, and a neighbor is only remembered for the next Pod if it has
-//! really established an incoming connection.
+//! The CNI plugin may need that port for its own BGP daemon, and may start later. The routing daemon therefore normally
+//! only makes outgoing connections. It listens if its settings require that, or if a neighbor is trying to connect
+//! while the outgoing connections fail.
+//!
+//! The second case is a heuristic, because a wrong password has the same symptoms. FRR is therefore never restarted for
+//! it while a session is up. A neighbor is only remembered for the next Pod if it has really established an incoming
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -36,17 +38,18 @@ pub(super) struct ListenPort {
     syn_sockets: Vec<UdpSocket>,
     /// The neighbors that have tried to connect, each with the time of its first SYN.
     attempts: BTreeMap<IpAddr, Instant>,
-    /// The neighbors that seem to need the port, but that FRR can't listen for without a restart.
+    /// The neighbors that seem to need the daemon to listen on port 179. They have to wait, because FRR would need a
+    /// restart to start listening.
     deferred: BTreeSet<IpAddr>,
-    /// The neighbors that the daemon listens for because they try to connect while its own connections fail. They are
-    /// kept for the life of the Pod, because a change would restart their sessions.
+    /// The neighbors that try to connect while the daemon's own connections to them fail. The daemon listens for them
+    /// for the life of the Pod, because a change would restart their sessions.
     detected: PersistedValue<BTreeSet<IpAddr>>,
     /// The neighbors that established incoming connections to an earlier Pod on this node.
     remembered: PersistedValue<BTreeSet<IpAddr>>,
-    /// The IP families in which another program has been seen using the port. The port is never claimed there, even
-    /// while that program restarts.
+    /// The IP families in which another program has been seen using port 179. The daemon never listens in these
+    /// families, even while that program restarts.
     taken: BTreeSet<Family>,
-    /// The peers whose sessions need the port, but can't have it because it is taken.
+    /// The peers whose sessions need port 179, but can't have it because another program uses it.
     blocked: Vec<SessionPeer>,
 }
 
@@ -66,7 +69,7 @@ impl ListenPort {
         }
     }
 
-    /// Returns the peers to listen for, and claims the port in their IP families.
+    /// Returns the peers to listen for, and claims port 179 in their IP families.
     pub(super) fn select_peers(&mut self, settings: &DaemonSettings) -> BTreeSet<SessionPeer> {
         let needed: Vec<SessionPeer> = settings
             .sessions
@@ -123,8 +126,8 @@ impl ListenPort {
         candidates.append(&mut self.deferred);
         candidates.retain(|ip| connects_to(settings, *ip) && !is_up(*ip));
 
-        // FRR only reads its listen addresses at startup. If it has no session to lose, claim the port for all of its
-        // IP families now, so that it needs only one restart.
+        // FRR only reads its listen addresses at startup. If no session is established, claim port 179 in all of the
+        // sessions' IP families now, so that FRR needs only one restart.
         if self.kind == DaemonKind::Frr && !candidates.is_empty() {
             if sessions.iter().any(is_established) {
                 let needs_restart = |ip: &IpAddr| !self.claim_file(Family::of(*ip)).exists();
@@ -136,7 +139,7 @@ impl ListenPort {
             }
         }
 
-        // If a blocked session has come up anyway, it doesn't need the port.
+        // If a session has come up although another program has port 179, it doesn't need the port.
         let connected: BTreeSet<IpAddr> = self
             .blocked
             .iter()
@@ -156,8 +159,9 @@ impl ListenPort {
         }
     }
 
-    /// A detected neighbor is added if it has an incoming connection, and any neighbor is dropped if it has an outgoing
-    /// one. Without a connection, its status doesn't change.
+    /// Returns the neighbors that the next Pod should listen for. A neighbor that was detected trying to connect is
+    /// added if it has an incoming connection. Any neighbor is dropped if it has an outgoing one. A neighbor without a
+    /// connection is neither added nor dropped.
     fn neighbors_to_remember(&self, settings: &DaemonSettings, connections: &[TcpConnection]) -> BTreeSet<IpAddr> {
         let neighbors = settings.sessions.iter().filter_map(|session| {
             let ip = session.peer.ip()?;
@@ -185,7 +189,7 @@ impl ListenPort {
         self.directory.join(format!("listen-{}", family_keyword(family)))
     }
 
-    /// Claims the port in the peer's IP family, unless another program has it. Returns whether the daemon may listen.
+    /// Claims port 179 in the peer's IP family, unless another program has it. Returns whether the daemon may listen.
     fn claim_port(&mut self, peer: &SessionPeer) -> bool {
         let family = peer.ip().map_or(Family::V6, Family::of);
         let claim = self.claim_file(family);

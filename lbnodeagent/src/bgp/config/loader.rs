@@ -79,8 +79,8 @@ pub struct ConfigLoader {
 /// differences.
 #[derive(Serialize, Deserialize)]
 struct SavedFrrState {
-    /// The identities of bgpd's and bfdd's sockets, which change when a daemon restarts. bfdd's is zero while BFD isn't
-    /// used.
+    /// The identities of bgpd's and bfdd's sockets, which change when a daemon restarts. The value for bfdd is zero
+    /// while BFD isn't used.
     sockets: [(u64, i64); 2],
     config: frr::FrrConfig,
 }
@@ -168,7 +168,8 @@ impl ConfigLoader {
         self.loaded.is_some()
     }
 
-    /// Detects the neighbors that the daemon must listen for. They are included in the next configuration.
+    /// Detects the neighbors from which the daemon must accept incoming connections. They are included in the next
+    /// configuration.
     pub(super) async fn detect_active_neighbors(&mut self) {
         let settings = self.loaded.as_ref().map(|loaded| &loaded.settings);
         if self.listen_port.record_attempts(settings)
@@ -341,7 +342,8 @@ impl ConfigLoader {
         if config.defers_bfd(running) {
             self.next_bfd_check = Instant::now() + BFD_START_DELAY;
         }
-        // Update the request only now, because bfdd must not stop until bgpd has removed its BFD sessions.
+        // Only now tell the start script whether to run bfdd, because bfdd must not stop until bgpd has removed its BFD
+        // sessions.
         request_bfdd(&self.directory, uses_bfd);
 
         let written = write_json(&state_file, &SavedFrrState { sockets, config });

@@ -23,8 +23,8 @@ pub(super) struct RoutePolicyTable {
     /// The policies of current pools, followed by those of former pools. The first policy that contains a route's
     /// prefix applies.
     pools: Vec<GroupRoutePolicy>,
-    /// The policy for addresses outside all known pools. It is set while a ServiceGroup with `routes` has Services in a
-    /// former pool that this node has never seen.
+    /// The policy for addresses outside all known pools. It is set if a ServiceGroup with `routes` has Services whose
+    /// pool was removed before this node ever saw it.
     fallback: Option<Vec<RoutePolicyEntry>>,
 }
 
@@ -118,8 +118,8 @@ impl RoutePolicyTable {
         let unseen = remote()
             .filter(|(name, object, _)| has_addresses_outside(object) && !has_former_pool(name))
             .filter_map(|(name, ..)| entries.get(name).cloned().flatten());
-        // If several ServiceGroups have unseen pools and their `routes` differ, advertise those addresses to no
-        // neighbor.
+        // If several ServiceGroups have addresses from pools that this node has never seen, and their `routes` differ,
+        // don't advertise those addresses to any neighbor.
         let fallback = unseen.reduce(|one, other| if one == other { one } else { Vec::new() });
 
         pools.append(&mut former);
@@ -137,8 +137,8 @@ impl RoutePolicyTable {
         DaemonPolicies { groups, unrestricted }
     }
 
-    /// Returns the prefixes that are safe to advertise if no policy matches. These are all host routes, whose policies
-    /// are always loaded in advance, and the aggregates of addresses that no `routes` apply to.
+    /// Returns the prefixes that are safe to advertise if no policy matches. Every host route is safe, because its
+    /// policy is loaded in advance. An aggregate is safe if no `routes` entry applies to its addresses.
     fn unrestricted_prefixes(&self, aggregated: &[IpNet]) -> BTreeSet<RoutedPrefixes> {
         let prefixes_of = |has_routes: bool| {
             let policies = self
@@ -177,7 +177,8 @@ impl RoutePolicyTable {
         policy.is_some_and(|policy| policy.entries.is_some())
     }
 
-    /// Returns, in order, the policies that have `routes`, and those without `routes` that override a later policy.
+    /// Returns the policies that the daemon needs, in order. A policy is needed if it has `routes`, or if it overrides
+    /// a later policy that does.
     fn needed_policies(&self) -> Vec<GroupRoutePolicy> {
         let fallback = self.fallback.clone().map(|entries| GroupRoutePolicy {
             group: String::new(),

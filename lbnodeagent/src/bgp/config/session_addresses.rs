@@ -101,8 +101,9 @@ fn find_source(net: IpNet, peer: IpAddr, node: &BgpNode) -> Result<IpAddr, Strin
     })
 }
 
-/// Returns the node's address in `family`, preferring the source IP's interface and then the interface towards the
-/// peer. Without an explicit next hop, the daemon could pick a VIP or a temporary address.
+/// Returns the node's address in `family`, for use as the next hop. An address on the source IP's interface is
+/// preferred, and then one on the interface towards the peer. Without an explicit next hop, the daemon could pick a VIP
+/// or a temporary address.
 fn find_next_hop(session: &BgpSession, family: Family, node: &BgpNode) -> Option<IpAddr> {
     let source_interface = session.source.and_then(|source| node.interface_of(source));
     let candidates = || node.addresses().filter(|own| Family::of(*own) == family);

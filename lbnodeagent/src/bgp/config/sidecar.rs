@@ -56,10 +56,10 @@ struct SidecarFlags {
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum pause between two dumps of the node's addresses.
 const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(100);
-/// The pause after a dump is this many times as long as the dump took. That limits CPU usage on a node with many
-/// addresses.
+/// The pause after dumping the node's addresses is this multiple of the time that the dump took. That limits CPU usage
+/// on a node with many addresses.
 const REFRESH_PAUSE_FACTOR: u32 = 10;
-/// How long to wait for the kubelet to report a node shutdown, after it has signaled this Pod.
+/// How long to wait for the kubelet to report a node shutdown, after the kubelet has told this Pod to stop.
 const SHUTDOWN_REPORT_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use super::{BgpState, SessionState};
 #[derive(Clone, Copy, Debug)]
 struct BfdState {
     is_up: bool,
-    /// If BFD is down although the BGP session is established, when that started.
+    /// When BFD was first seen to be down while the BGP session was established. `None` if that isn't the case now.
     down_since: Option<Uptime>,
 }
 

@@ -26,8 +26,7 @@ pub(crate) fn show_export_command(protocol: &str) -> String {
     format!("show route export '{protocol}'")
 }
 
-/// Returns `None` unless `line` is the last line of a reply. Otherwise returns whether the reply is a success or an
-/// error.
+/// Parses the last line of a reply, which says whether the command succeeded. Returns `None` for any other line.
 pub(crate) fn parse_reply_end(line: &str) -> Option<Result<(), String>> {
     let code = line.get(..4)?;
     let text = line.get(4..)?;
@@ -56,8 +55,8 @@ pub(crate) struct ProtocolStatus {
 impl ProtocolStatus {
     fn has_spawned(&self, other: &Self) -> bool {
         let Some(range) = self.range else { return false };
-        // The chart creates one listener per interface, all with the same range, so match by name instead. A spawned
-        // protocol has its listener's name followed by a number.
+        // The chart creates one listener per interface, all with the same range, so match by name rather than by range.
+        // A spawned protocol has its listener's name followed by a number.
         if self.name.ends_with('-') {
             let suffix = other.name.strip_prefix(&self.name);
             return suffix.is_some_and(|number| number.parse::<u32>().is_ok());
@@ -78,8 +77,8 @@ pub(crate) fn parse_server_time(reply: &str) -> Option<DateTime> {
         .find_map(|line| line.split_once("Current server time is ")?.1.trim().parse().ok())
 }
 
-/// Returns how long before `clock` the timestamp `since` is. Depending on its `timeformat` option, BIRD shows a date, a
-/// time or both.
+/// Returns the age of the timestamp `since`, where `clock` is BIRD's current time. Depending on its `timeformat`
+/// option, BIRD shows a date, a time or both.
 pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
     let time: DateTime = if let Ok(time) = since.parse() {
         time
@@ -91,8 +90,8 @@ pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
     Duration::try_from(clock.duration_since(time)).ok()
 }
 
-/// Parses the BGP sessions in a reply to [`SHOW_PROTOCOLS`]. A listener counts as a session that is down until it has
-/// spawned a real one.
+/// Parses the BGP sessions in a reply to [`SHOW_PROTOCOLS`]. A protocol that listens for a range of neighbors is listed
+/// as a down session until one of them connects.
 pub(crate) fn parse_protocols(reply: &str) -> Vec<ProtocolStatus> {
     let protocols = parse_all_protocols(reply);
     let is_session = |protocol: &&ProtocolStatus| !protocols.iter().any(|other| protocol.has_spawned(other));

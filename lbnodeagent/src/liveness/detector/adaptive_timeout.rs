@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-/// A heartbeat may be late by the heartbeat interval divided by this value before the target becomes suspect.
+/// A target becomes suspect if its heartbeat is late by more than 1/N of the heartbeat interval, where N is this value.
 const HEARTBEAT_SLACK_DIVISOR: u32 = 5;
 /// The time from when a target becomes suspect until it counts as silent. It allows for five unanswered probes,
-/// counting the one before the suspicion.
+/// including the last one before the target became suspect.
 const SUSPICION_TIME: Duration = Duration::from_millis(40);
 /// The most that irregular heartbeats can add to the timeout. With a longer timeout, gossip would detect a failure just
 /// as quickly.
 pub(super) const MAX_EXTRA_TIMEOUT: Duration = Duration::from_millis(300);
 /// After a false alarm, the timeout stays at its maximum until this many consecutive heartbeats have arrived on time,
-/// which takes a minute. A full queue delays all heartbeats equally, so their gaps alone wouldn't show that the
-/// congestion continues.
+/// which takes a minute. The gaps between heartbeats can't show whether congestion continues, because a full queue
+/// delays all heartbeats equally.
 const ANSWERS_AFTER_FALSE_ALARM: u32 = 1200;
 
 /// Statistics about the gaps between a target's replies, in seconds.

@@ -2,8 +2,8 @@
 //!
 //! A switch with ARP suppression answers ordinary requests from its cache, even for a dead node, but forwards probes. A
 //! switch with ARP inspection may drop probes. Once a peer's agent has gone silent, the two kinds of switch can't be
-//! told apart. Probes are therefore tested in advance on healthy peers, and the test is repeated because switches can
-//! be reconfigured. This module doesn't read a clock: callers pass in the time.
+//! told apart. Probes are therefore tested in advance on healthy peers. The test is repeated, because switches can be
+//! reconfigured. This module doesn't read a clock: callers pass in the time.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,11 +16,11 @@ use crate::vips::neighbor::frame::Mac;
 
 /// How long to wait for a reply, which is also the minimum time between two probes.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The average time between probes across all links, as long as they are answered.
+/// The average time between probes, counted across all links, as long as the probes are answered.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between probes on a link that drops them. It is long because the switch may log each one.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// A link counts as dropping probes after this many in a row go unanswered.
+/// A link is considered to drop ARP probes once this many in a row have gone unanswered.
 pub(super) const MAX_MISSES: u32 = 2;
 
 /// A link index, and the parameters for probing a peer on that link.

@@ -1,8 +1,8 @@
 //! Sends heartbeats to the nodes that probe this one. A heartbeat is a repeated reply to a probe: one probe per second
 //! requests 20 heartbeats.
 //!
-//! Each heartbeat has its own sequence number, which the probe has reserved, so replaying one has no effect. If the
-//! next probe is late, the last heartbeat is repeated for half a second, in case that probe is stuck in a full queue.
+//! The probe reserves a sequence number for each heartbeat, so replaying a heartbeat has no effect. If the next probe
+//! is late, the last heartbeat is repeated for half a second, in case that probe is stuck in a full queue.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,8 +20,8 @@ const MIN_HEARTBEATS_PER_PROBE: u32 = 4;
 /// one. Any further probe gets a single reply.
 const MAX_SUBSCRIPTIONS: usize = 64;
 
-/// Returns how many replies a probe with this interval requests, which is also how many sequence numbers it reserves. A
-/// zero interval requests one reply.
+/// Returns how many replies a probe requests, given the interval between them. The probe reserves the same number of
+/// sequence numbers. A zero interval requests one reply.
 pub(super) fn answer_count(answer_interval: Duration) -> u32 {
     let answers = HEARTBEAT_LEASE.as_millis().checked_div(answer_interval.as_millis());
     answers.map_or(1, |answers| u32::try_from(answers).unwrap_or(1).max(1))
@@ -67,8 +67,8 @@ impl HeartbeatSender {
         if !probe.answer_interval.is_zero() {
             probe.answer_interval = probe.answer_interval.max(HEARTBEAT_INTERVAL);
             for former in self.0.iter_mut().filter(|former| former.probe.source == probe.source) {
-                // Cancel the previous subscription's repeats. If one is due now, still send it, because the new
-                // heartbeats only start at the next tick.
+                // Stop repeating the previous probe's last heartbeat. If a repeat is due now, still send it, because
+                // the new heartbeats only start at the next tick.
                 let regular = former.remaining.saturating_sub(std::mem::take(&mut former.repeats));
                 former.remaining = regular.max(u32::from(former.next_at <= now));
             }

@@ -20,7 +20,7 @@ pub const DETECTOR_PORT: u16 = 7935;
 /// - the version (1)
 /// - the kind (1)
 /// - the flags (1), in which bit 0 means that the sender has taken over the recipient's VIPs
-/// - a probe's interval or an alert's silence in `TIME_UNIT`s, or a reply's penalty (1)
+/// - a probe's interval or an alert's silence, both in `TIME_UNIT`s, or a reply's health penalty (1)
 /// - the session ID (8)
 /// - the sequence number (8)
 /// - the probed or unresponsive node, as a truncated SHA-256 hash of its name (16)

@@ -1,8 +1,8 @@
 //! Replay protection, which makes sure that each probe is only answered once.
 //!
 //! Each sending process has a session ID, and gives its probes increasing sequence numbers. For each session, this
-//! module stores the highest number seen, and which of the [`WINDOW_SIZE`] numbers up to it have arrived, as in RFC
-//! 4303 section 3.4.3. The window allows for reordering, for example when packets take different links.
+//! module stores the highest number seen. It also records which of the last [`WINDOW_SIZE`] numbers have arrived, as in
+//! RFC 4303 section 3.4.3. The window allows for reordering, for example when packets take different links.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -76,7 +76,7 @@ mod tests {
             (6, false),
             (0, true),
             (100, true),
-            (36, false), // 64 behind
+            (36, false), // This number is 64 behind the highest one.
             (37, true),
             (7, false),
             (u64::MAX, true),

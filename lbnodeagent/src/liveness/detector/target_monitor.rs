@@ -16,13 +16,14 @@ pub(super) use crate::liveness::timers::{KERNEL_ANSWER_TTL, TAKEOVER_NOTICE_PERI
 pub(super) const SUSPECT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// The first alert is sent this long before the target's timeout.
 const ALERT_LEAD_TIME: Duration = Duration::from_millis(25);
-/// After an alert, each node in the ring waits this much longer than the previous one before it checks the target,
-/// unless it is taking over the target's VIPs. A thousand simultaneous probes to a dead node would be flooded to every
-/// switch port, and delay the takeover.
+/// After an alert, nodes check the target one after another, this far apart. A node that is taking over the target's
+/// VIPs doesn't wait. A thousand simultaneous probes to a dead node would be flooded to every switch port, and delay
+/// the takeover.
 pub const ALERT_STAGGER: Duration = Duration::from_millis(5);
-/// After a target has replied to a check, further alerts about it are ignored for this long.
+/// If a target replies when it is checked after an alert, further alerts about it are ignored for this long.
 const ALERT_COOLDOWN: Duration = Duration::from_millis(100);
-/// If gossip drops a node within this time after an alert that it never answered, its kernel is probed immediately.
+/// If a node hasn't replied since an alert about it, and gossip drops it within this time, its kernel is probed
+/// immediately.
 const ALERT_MEMORY: Duration = Duration::from_secs(5);
 /// How often a recovered node is notified that its VIPs were taken over.
 const TAKEOVER_NOTICE_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,7 +37,7 @@ pub(super) const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
 /// answer all of them.
 pub(super) const KERNEL_PROBE_STAGGER: Duration = Duration::from_millis(400);
 
-/// When a target is probed.
+/// Determines when a target is probed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeMode {
     /// Only after another node has sent an alert about it.
@@ -52,10 +53,11 @@ pub enum ProbeMode {
 pub struct ProbeConfig {
     pub neighbor_probe: Option<NeighborProbeParams>,
     pub mode: ProbeMode,
-    /// Whether this node would take over some of the target's VIPs. If so, it notifies the target when that recovers.
+    /// Whether this node would take over some of the target's VIPs. If so, this node tells the target about the
+    /// takeover when the target recovers.
     pub is_successor: bool,
-    /// How long this node waits after an alert before it checks the target, unless it is a successor. This is a
-    /// multiple of [`ALERT_STAGGER`].
+    /// How long this node waits after an alert before it checks the target, unless it would take over the target's
+    /// VIPs. This is a multiple of [`ALERT_STAGGER`].
     pub alert_delay: Duration,
 }
 
@@ -117,8 +119,8 @@ pub(super) struct TargetMonitor {
     pub(super) is_partly_silent: bool,
     /// Whether the target had replied before it was switched to continuous probing.
     has_answered_before: bool,
-    /// If a check after an alert is pending, when it starts or started. This is cleared when the target replies or
-    /// times out.
+    /// The start time of the pending check that an alert has triggered. It can be in the future. This is cleared when
+    /// the target replies or times out.
     check_started_at: Option<Uptime>,
     /// How long the target had already been unresponsive when the check started, according to the alert.
     silence_at_check: Duration,
@@ -135,8 +137,8 @@ pub(super) struct TargetMonitor {
     pub(super) arp_confirmation: ArpConfirmation,
     /// The health penalty that the target reported in its last reply.
     pub(super) penalty: u8,
-    /// If the node is unresponsive at many addresses, they are probed in turn. This holds this address's position, and
-    /// the number of addresses.
+    /// If a node is unresponsive at many addresses, they are probed in turn. The first value is this address's position
+    /// in the rotation, and the second is the number of addresses.
     pub(super) turn: Option<(u64, u64)>,
     pub(super) state: PeerState,
     /// The state at the previous poll.
@@ -223,8 +225,8 @@ impl TargetMonitor {
         }
         if previous_mode == ProbeMode::OnAlert && config.mode == ProbeMode::Slow && is_answering {
             // If the node hasn't replied since a recent alert, it is probably dead, so probe its kernel without waiting
-            // for a turn. It can still be marked as alive if the earlier check ran out of kernel probes, or if the
-            // alert arrived during the cooldown.
+            // for a turn. Its state may still say that it is alive, either because the earlier check ran out of kernel
+            // probes, or because the alert was ignored during the cooldown.
             if is_paced || !is_recent(self.unanswered_alert_at, now, ALERT_MEMORY) {
                 self.await_turn(now);
             }
@@ -288,8 +290,8 @@ impl TargetMonitor {
         }
     }
 
-    /// Schedules a check of the target after an alert. A successor starts it immediately, and other nodes after
-    /// `delay`. Returns false if the alert is ignored.
+    /// Schedules a check of the target after an alert. A node that would take over the target's VIPs checks
+    /// immediately, and other nodes wait for `delay`. Returns false if the alert is ignored.
     pub(super) fn start_alert_check(&mut self, now: Uptime, silence: Duration, delay: Duration) -> bool {
         let is_refuted = is_recent(self.alert_refuted_at, now, ALERT_COOLDOWN);
         if self.is_continuous() || self.is_unresponsive() || self.check_started_at.is_some() || is_refuted {
@@ -321,7 +323,8 @@ impl TargetMonitor {
             u8::from(silence + ALERT_LEAD_TIME >= self.timeout(timing))
         };
 
-        // Send each alert only once until the target replies, even if discounting lag makes the silence shorter again.
+        // Send each alert only once until the target replies, even if the measured silence shrinks because this node
+        // was stalled.
         let is_due = alerts_due > self.alerts_sent;
         self.alerts_sent = self.alerts_sent.max(alerts_due);
         is_due.then_some(silence)
@@ -449,7 +452,7 @@ impl TargetMonitor {
         };
     }
 
-    /// Decides the target's state if the check after an alert has timed out without a reply from its agent.
+    /// Decides the target's state if its agent hasn't replied in time to the check that an alert triggered.
     fn finish_alert_check(&mut self, now: Uptime, timing: ProbeIntervals) {
         let timeout = timing.alert_timeout;
         let Some(check_started_at) = self
@@ -542,8 +545,8 @@ impl TargetMonitor {
             && self.answer_streak == 0
             && self.silence_since(now, self.agent_seen_at) >= FALSE_ALARM_WINDOW
         {
-            // Probe a long-silent target slowly, and its addresses in turn, because each probe makes this node's kernel
-            // send ARP requests for three seconds.
+            // If a target has been silent for a long time, probe it slowly, one address at a time. Each probe makes
+            // this node's kernel send ARP requests for three seconds.
             self.turn
                 .map_or(SILENT_PROBE_INTERVAL.max(timing.interval), |(position, count)| {
                     Duration::from_secs(count - (now.since_start().as_secs() + position) % count)

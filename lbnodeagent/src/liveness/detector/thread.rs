@@ -37,7 +37,8 @@ use crate::vips::neighbor::frame::{Mac, arp_probe, arp_request, dad_solicitation
 /// The packet sockets for kernel probes are closed this long after the last probe.
 const PACKET_SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node that monitors this one probes it several times within this window, even if it considers this node dead.
+/// If another node monitors this one, its probes arrive several times within this window, even if it considers this
+/// node dead.
 const RECENT_PROBE_WINDOW: Duration = Duration::from_secs(3);
 
 /// The maximum number of packets to read from each socket per poll, so that a flood can't stall the detector.
@@ -58,7 +59,7 @@ pub struct DetectorConfig {
     pub bind: Vec<SocketAddr>,
     /// If set, probes aren't answered until [`DetectorHandle::unmute`] is called.
     pub is_muted: bool,
-    /// See [`FailureDetector::new`].
+    /// Whether probes to peers' kernels are spread out to avoid bursts: see [`FailureDetector::new`].
     pub is_paced: bool,
 }
 
@@ -358,7 +359,7 @@ impl DetectorThread {
                 checks.handle_probe_reply(now, reply.link, reply.ip, reply.mac);
             } else if let Some((link, probe)) = checks.handle_request_reply(now, reply.link, reply.ip, reply.mac) {
                 self.kernel_prober.send_check(link, &probe);
-                // The next poll would count this probe as lost before its reply can arrive.
+                // Don't send the probe. The next poll would count it as lost before its reply could arrive.
                 return;
             }
         }

@@ -1,5 +1,5 @@
-//! Tracks the samples of one health check, and decides whether this node is a witness for it or is demoted by it. This
-//! module doesn't read a clock: callers pass in the time.
+//! Tracks the samples of one health check. It decides whether this node passes the check, which makes it a *witness*
+//! for other nodes, or is demoted for failing it. This module doesn't read a clock: callers pass in the time.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::answer_history::AnswerHistory;
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(3);
 /// The upper limit of the hold-down time. After twice this long without a failure, the hold-down time is reset.
 const MAX_HOLD_DOWN: Duration = Duration::from_mins(1);
-/// How long a demotion continues after its last witness is gone. A witness that has only lost one reply passes the
-/// check again within this time.
+/// Once no other node passes the check, this node stays demoted for this long. A node that has only lost one reply
+/// passes the check again within this time.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many consecutive samples must be free of failures for this node to be a witness.
+/// How many consecutive samples must be free of failures before this node reports that it passes the check.
 const PASSING_SAMPLES: u32 = 4;
 /// A check counts as unreliable if it has failed on two separate occasions within this many samples.
 const GAP_WINDOW: u32 = 32;
@@ -27,7 +27,7 @@ pub(super) struct Check {
     /// The number of consecutive failed samples that were taken while another node passed the check.
     witnessed_failures: u32,
     hold_down: Duration,
-    /// The last time that this node was demoted and failing while another node passed the check.
+    /// The last time that this node failed the check while it was demoted and another node passed.
     failed_at: Uptime,
 }
 
@@ -38,14 +38,14 @@ impl Check {
         self.witnessed_failures = if has_passed { 0 } else { self.witnessed_failures + 1 };
     }
 
-    /// Discards the samples of a check that no longer applies. This node then stops being a witness, and any demotion
-    /// ends after its hold-down time.
+    /// Discards the samples of a check that no longer applies. This node then stops reporting that it passes the check,
+    /// and any demotion ends after its hold-down time.
     pub(super) fn clear(&mut self) {
         (self.samples, self.witnessed_failures) = Default::default();
     }
 
-    /// Demotes this node after `max_failures` consecutive failures with a witness, and ends the demotion when it is
-    /// over.
+    /// Demotes this node after `max_failures` consecutive failures while another node passes the check (`has_witness`).
+    /// Also ends a demotion once it has expired.
     pub(super) fn update_demotion(&mut self, now: Uptime, has_witness: bool, max_failures: u32) {
         if !has_witness {
             self.witnessed_failures = 0;
@@ -78,8 +78,8 @@ impl Check {
         self.samples.gaps(GAP_WINDOW) > 1
     }
 
-    /// Whether this node is a witness for the check. One failed sample ends that status, so in a shared fault it ends
-    /// well before another node would be demoted.
+    /// Whether this node reports that it passes the check. One failed sample makes this false. If a fault affects all
+    /// nodes, they therefore stop passing well before any of them would be demoted.
     pub(super) const fn is_passing(&self) -> bool {
         self.samples.answers(1) > 0 && self.samples.misses(PASSING_SAMPLES) == 0 && !self.is_unreliable()
     }

@@ -9,8 +9,8 @@ use super::round::{FirewallReading, FirewallVerdict};
 
 /// The number of rounds between routine probes. They are rare because the firewall may log each one.
 const PROBE_INTERVAL: u64 = 48;
-/// The DSR table may be written up to this many rounds after the first VIP appears. During that time, every round tries
-/// to take the first reading.
+/// The DSR table may be written up to this many rounds after the first VIP appears. During that time, the firewall is
+/// probed in every round until there is a first reading.
 const TABLE_DELAY: u64 = 8;
 /// How many initial packets of connections must be dropped to indicate a fault. With retransmissions, a single blocked
 /// connection can account for up to 11.
@@ -26,8 +26,8 @@ pub(crate) struct FirewallMonitor {
     rounds: u64,
     is_probe_requested: bool,
     last: Option<FirewallReading>,
-    /// The number of initial packets dropped since the verdict last changed. With the `Closed` verdict, the count also
-    /// restarts whenever a connection gets through.
+    /// The number of new connections' packets that the firewall has dropped since the probes' verdict last changed.
+    /// With the `Closed` verdict, the count also restarts whenever a connection gets through.
     drops: u64,
     /// The round in which a connection was last dropped.
     dropped_at: u64,

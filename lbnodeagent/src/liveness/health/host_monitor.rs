@@ -16,7 +16,8 @@ pub(crate) struct HostMonitor {
     /// The next hops of all routing tables. `None` while the main table has a default route, as they aren't needed
     /// then.
     pub(crate) next_hops: Option<BTreeSet<(u32, Option<IpAddr>)>>,
-    /// The sampled Pods on other nodes that have had a route other than the default route.
+    /// The sampled Pods on other nodes for which this node has had a specific route, rather than just the default
+    /// route.
     routed_pods: BTreeSet<IpAddr>,
     /// The number of consecutive readings in which one of the `routed_pods` had lost its route.
     lost_route_readings: u32,

@@ -9,8 +9,8 @@ use super::round::{EchoCount, EchoRequest};
 
 /// After a probe is lost, each round sends this many short probes and this many long probes to each peer.
 const BURST: u32 = 4;
-/// The number of recent probes that are evaluated. A healthy link loses at most one of them, and a lossy link loses at
-/// least `MAX_LOST`, which is about 20%.
+/// The number of recent probes that are evaluated. A link counts as healthy if it loses at most one of them, and as
+/// lossy if it loses at least `MAX_LOST`, which is about 20%.
 const WINDOW: u32 = 48;
 const MAX_LOST: u32 = 10;
 /// On a lossy link, the set of responding peers keeps changing. Once more than this many are tracked, the peers that
@@ -97,8 +97,8 @@ impl LossMonitor {
         }
     }
 
-    /// Judges the link by the short probes. A `Lossy` verdict needs losses to two peers, or to one peer and the
-    /// gateway.
+    /// Rates the link's packet loss, based on the short probes. The link only counts as lossy if packets to two peers
+    /// are lost, or packets to one peer and the gateway.
     pub(super) fn short_verdict(&self, is_gateway_lossy: bool) -> LossVerdict {
         self.verdict(|peer| peer.short, if is_gateway_lossy { 1 } else { 2 })
     }

@@ -15,8 +15,8 @@ pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// A gateway counts as silent after this many consecutive missed requests. A router that rate-limits ARP rarely drops
 /// this many in a row.
 const MAX_GATEWAY_MISSES: u32 = 7;
-/// If no other node passes the check, a failure is reported only after this many consecutive misses. Each earlier
-/// outage in the recent history raises the threshold by four.
+/// If no other node passes the link or gateway check, this node only reports its own failure after this many
+/// consecutive misses. Each earlier outage in the recent history raises the threshold by four.
 const REPORTED_GATEWAY_MISSES: u32 = 12;
 /// A gateway counts as steady if it answered this many of the last 32 requests. After a long outage, that takes at
 /// least 12 s, which is enough to probe every suspect node again.
@@ -64,12 +64,14 @@ pub(crate) struct SubnetFacts {
     pub(crate) retries_gateway: bool,
     /// Whether the node has no route to any router.
     pub(crate) lacks_route: bool,
-    /// Whether a missing route is a fault when only half of the nodes have a gateway, rather than a majority. This is
-    /// false if only the IPv6 route is missing, because nodes often pick up an IPv6 default route by accident.
+    /// Whether a missing route counts as a fault once half of the nodes have a working gateway. Otherwise, it takes a
+    /// majority. This is false for IPv6 unless the IPv4 route is missing too, because nodes often pick up an IPv6
+    /// default route by accident.
     pub(crate) is_half_enough: bool,
     pub(crate) is_forwarding: bool,
     pub(crate) is_firewall_open: Option<bool>,
-    /// Every peer that sends beacons sends at least one within this many rounds.
+    /// The number of rounds within which each peer sends at least one beacon, if it sends any. A beacon is a broadcast
+    /// ARP probe that shows that the peer is on the link.
     pub(crate) beacon_rounds: u64,
 }
 
@@ -94,9 +96,10 @@ pub(crate) struct SubnetMonitor {
     /// When the gateway last replied.
     gateway_seen_at: Uptime,
     /// Gateway requests are urgent until this round, because a peer has just failed or lost its gateway. This node's
-    /// result must be up to date, since the peer may demote itself because of it, or VIPs may move here.
+    /// own result must be up to date, because the peer may demote itself based on that result, or VIPs may move here.
     in_doubt_until: u64,
-    /// Until this round, a peer counts as recently failed, so one missed gateway request is enough for a demotion.
+    /// A peer counts as recently failed until this round. During that time, one missed gateway request is enough to
+    /// demote this node.
     peer_lost_until: u64,
     /// The rounds in which the last gateway request and the last beacon were sent.
     asked_in: [u64; 2],
@@ -153,8 +156,8 @@ impl SubnetMonitor {
         self.check(HealthCheck::Gateway).samples.misses_in_a_row() >= MAX_GATEWAY_MISSES
     }
 
-    /// Returns the gateway request and the beacon, if this subnet needs them. A silent or unreliable gateway is asked
-    /// at most every second round.
+    /// Returns the requests that this subnet needs: one for the gateway, and a broadcast that shows peers that this
+    /// node is on the link. A silent or unreliable gateway is asked at most every second round.
     pub(crate) fn waiting_requests(&self) -> impl Iterator<Item = WaitingRequest> + use<> {
         let check = self.check(HealthCheck::Gateway);
         let [gateway_waited, beacon_waited] = self.asked_in.map(|round| self.rounds - round);
@@ -284,8 +287,9 @@ impl SubnetMonitor {
         }
     }
 
-    /// Whether enough nodes have a gateway that this node is expected to have one too. "Half" is measured against the
-    /// largest peer count seen so far, so that a node failure doesn't turn one node into half of the cluster.
+    /// Whether enough nodes have a gateway that this node is expected to have one too. It takes a majority, or half of
+    /// the nodes if `is_half_enough` is set. The half is based on the largest number of peers seen so far, so that a
+    /// node failure can't turn a single node into half of the cluster.
     const fn is_gateway_usual(&self) -> bool {
         let facts = &self.facts;
         let is_majority = 2 * facts.gateway_witnesses > facts.peer_count + 1;
@@ -298,8 +302,9 @@ impl SubnetMonitor {
         self.gateway().is_none() && self.check(HealthCheck::Gateway).is_failing()
     }
 
-    /// Returns this round's sample for the gateway check. A node without a gateway fails it only if it has no route to
-    /// a router, and either it used to reach a gateway or enough other nodes do.
+    /// Returns this round's sample for the gateway check. A node without a gateway only fails the check if it has no
+    /// route to any router, and is expected to have one. That is the case if it used to reach a gateway, or if enough
+    /// other nodes do.
     #[expect(clippy::option_option, reason = "see the caller")]
     fn sample_gateway(&mut self, now: Uptime, readings: &HealthReadings) -> Option<Option<bool>> {
         let Some(gateway) = self.gateway() else {
@@ -348,14 +353,15 @@ impl SubnetMonitor {
     }
 
     /// Whether another node passes `check`. A peer that answers probes but isn't in the gossip can't report its
-    /// results, so it is assumed to reach the gateway. If it doesn't, it demotes itself too, and the ranking is
-    /// unchanged.
+    /// results, so it is assumed to reach the gateway. If that assumption is wrong, the peer demotes itself too, and
+    /// the ranking is unchanged.
     fn has_witness(&self, check: HealthCheck) -> bool {
         self.facts.witnessed & check.bit() != 0
             || (check == HealthCheck::Gateway && self.facts.is_gossip_split && self.check(check).has_ever_passed)
     }
 
-    /// Whether another node passes the link check or gateway check while this node has never passed it. Also true
+    /// Whether another node passes a check that this node has never passed. Only the link check and the gateway check
+    /// count, and the gateway check only if this node has a gateway or is failing that check. The result is also true
     /// before the first round.
     fn is_unproven(&self) -> bool {
         let has_gateway = self.gateway().is_some() || self.check(HealthCheck::Gateway).is_failing();

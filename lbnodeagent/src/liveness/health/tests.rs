@@ -81,7 +81,8 @@ fn loss_of_long_frames_is_only_reported() {
     assert_eq!((monitor.failed_check(), monitor.health().penalty()), (None, 0));
 }
 
-/// Whether the gateway counts as steady after these runs of (answered, number of requests).
+/// Whether the gateway counts as steady after `runs`. Each run says whether the gateway answers, and for how many
+/// requests.
 fn is_steady_after(runs: &[(bool, usize)]) -> bool {
     let gateway = NeighborRequest {
         link: 2,

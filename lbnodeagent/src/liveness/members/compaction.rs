@@ -19,12 +19,14 @@ use tokio::time::Instant;
 use super::transport::ACTIVE_LIST_ADDRESS;
 use super::{Gossip, GossipMemberlist, create_list};
 
-/// How long tombstones are kept after the latest departure, so that delayed messages can't resurrect that member.
+/// How long the entries of dead and departed members are kept after the latest departure, so that delayed messages
+/// can't bring a member back.
 const TOMBSTONE_PERIOD: Duration = Duration::from_secs(30);
-/// If there are more tombstones than this, and they outnumber the live members, the list is compacted immediately.
+/// If there are more dead and departed members than this, and they outnumber the live members, the list is compacted
+/// immediately.
 const MAX_TOLERATED_TOMBSTONES: usize = 4;
-/// A compaction sends one message per live member, so it is only worthwhile once there is at least one tombstone per
-/// this many live members.
+/// A compaction sends one message per live member, so it is only worthwhile once there is at least one dead or departed
+/// member per this many live members.
 const MEMBERS_PER_TOMBSTONE: usize = 4;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -73,8 +75,8 @@ impl Gossip {
             return;
         };
 
-        // A join skips suspected members too, so the lists can differ. A later attempt will succeed, because a
-        // suspicion is resolved within seconds.
+        // The new instance may lack suspected members, because a join skips them as well as dead ones. A later attempt
+        // will succeed, because a suspicion is resolved within seconds.
         let joined = other.join(MaybeResolvedAddress::resolved(ACTIVE_LIST_ADDRESS)).await;
         if joined.is_ok() && live_states(&other).await == live_states(&list).await {
             self.sockets.deliver_to(inbox);

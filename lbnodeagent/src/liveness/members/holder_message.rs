@@ -6,7 +6,8 @@ use std::net::IpAddr;
 
 use decisions::placement::holders::HeldVips;
 
-/// No UTF-8 text starts with this byte, so the message can't be mistaken for a stream announcement.
+/// No UTF-8 text starts with this byte, so the message can't be mistaken for the text that an agent sends before it
+/// opens a TCP stream.
 const MESSAGE_TAG: u8 = 0xf8;
 const FLAG_REPLY: u8 = 1;
 const FLAG_HAS_LIST: u8 = 2;
@@ -20,7 +21,7 @@ pub struct ListVersion {
     pub sequence: u64,
 }
 
-/// A request or reply in the holder exchange.
+/// A request or reply in which an agent reports the VIPs that it holds.
 ///
 /// The encoding is big endian, with sizes in bytes: tag (1), flags (1), `version` (16), `received` (16), the length of
 /// the sender's name (1), and the name. If a list is included, its epoch (8) comes next, followed by each VIP as a

@@ -33,7 +33,8 @@ const EXTENSION_KIND_LIMIT: u8 = 0x80;
 /// An extension that holds a MAC address (6 bytes), and a bit mask of the subnets that use it (8 bytes). The lowest bit
 /// stands for the first subnet.
 const EXT_MAC: u8 = 1;
-/// An extension that holds the zero-based index (1 byte) of the subnet entry with the node's current gossip address.
+/// An extension that identifies the node's current gossip address. It holds the zero-based index (1 byte) of the subnet
+/// entry that has this address.
 const EXT_GOSSIP_ADDRESS: u8 = 2;
 /// An extension that holds two more bytes of flags: see [`NodeMeta::flags_mut`].
 const EXT_FLAGS: u8 = 3;
@@ -101,8 +102,8 @@ pub struct NodeMeta {
     /// that other nodes forward to it. Unless every node sets this, the VIP of a Service with the Local traffic policy
     /// must be on a node with a Pod.
     pub reaches_pods: bool,
-    /// The node's DSR table answers probes, and its agent takes `has_forwarding_failed` into account in elections. That
-    /// flag is used only if every agent sets this one.
+    /// The node's DSR table answers probes, and its agent takes `has_forwarding_failed` into account in elections.
+    /// Elections use `has_forwarding_failed` only if every agent sets `answers_probes`.
     pub answers_probes: bool,
     /// DSR is failing on this node, or has failed recently. Unless DSR is explicitly configured, the VIPs of Services
     /// with the Local traffic policy then move to nodes with a Pod.
@@ -230,8 +231,8 @@ impl NodeMeta {
         self.generation > 0 && !self.is_leaving
     }
 
-    /// Whether the agent's watches are known to be working. That is unknown if the agent has no DSR table, or if it is
-    /// too old to set `prefers_pod_nodes`, because it may not report interruptions then.
+    /// Whether the agent's watches are known to be working. An agent may not report interruptions if it has no DSR
+    /// table, or if it is too old to set `prefers_pod_nodes`, so the result is false in those cases.
     pub(crate) const fn has_current_view(&self) -> bool {
         self.takes_part() && self.has_forwarding_table && self.prefers_pod_nodes && !self.has_outdated_view
     }

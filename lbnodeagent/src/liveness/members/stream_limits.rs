@@ -26,12 +26,13 @@ use crate::liveness::allowlist::PeerAllowlist;
 /// The maximum frame size in bytes. It fits the state of 800 members with the largest possible metadata, or thousands
 /// of members with typical metadata.
 pub const MAX_FRAME_LEN: usize = 512 * 1024;
-/// The maximum number of open unannounced streams. Announced streams have a separate limit of the same size.
+/// The maximum number of open streams that weren't announced in advance by an encrypted UDP message. Announced streams
+/// have a separate limit of the same size.
 pub(crate) const MAX_OPEN_STREAMS: usize = 64;
-/// The maximum number of unannounced streams from one source IP. Masqueraded Pod traffic counts towards the limit of
-/// its node's IP.
+/// The maximum number of streams from one source IP, not counting those that an agent has announced in advance.
+/// Masqueraded Pod traffic counts towards the limit of its node's IP.
 pub const MAX_STREAMS_PER_ADDRESS: usize = 4;
-/// How long a sender has to connect after it has announced a stream.
+/// After an agent has sent notice that it will open a stream, it has this long to connect.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The size of memberlist's frame header: a tag (1 byte), the algorithm (1) and the length of the encrypted data (4,
@@ -86,7 +87,7 @@ pub(super) struct StreamLimiter {
 
 #[derive(Debug, Default)]
 struct OpenStreams {
-    /// The source IP of each open stream, or `None` if the stream was announced.
+    /// The source IP of each open stream, or `None` if an agent announced the stream in advance.
     sources: Vec<Option<IpAddr>>,
     /// The announced streams that haven't connected yet, with their deadlines.
     reservations: HashMap<SocketAddr, Instant>,
@@ -138,7 +139,7 @@ impl StreamLimiter {
 /// A stream counts as open until its permit is dropped.
 #[derive(Debug)]
 pub(super) struct StreamPermit {
-    /// The stream's source IP, or `None` if the stream was announced.
+    /// The stream's source IP, or `None` if an agent announced the stream in advance.
     address: Option<IpAddr>,
     open: Arc<Mutex<OpenStreams>>,
 }

@@ -48,7 +48,8 @@ const MAX_QUEUED_PACKETS: usize = 128;
 const RECEIVE_BUFFER_SIZE: usize = 2 << 20;
 /// The largest UDP payload that memberlist may send: the Ethernet MTU minus the IPv6 and UDP headers.
 const MAX_PACKET_SIZE: usize = 1500 - 40 - 8;
-/// The delay between announcing a stream and connecting, which gives the peer time to process the announcement.
+/// The delay between telling a peer about a new stream and connecting, which gives the peer time to reserve a slot for
+/// it.
 const RESERVATION_DELAY: Duration = Duration::from_millis(10);
 /// The delay after `accept` fails, for example because the process has too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -88,8 +89,8 @@ struct AddressBookEntries {
     /// know.
     local: Vec<IpAddr>,
     /// Maps a member's initial address, which memberlist uses, to the addresses to try, in order of preference. There
-    /// is one list per member that started with that address. Two members can share it if one changed its IP and the
-    /// other then got the old one.
+    /// is one list per member that started with that address. Two members can have the same initial address if one
+    /// changed its IP, and the other then got the old IP.
     members: HashMap<SocketAddr, Vec<Vec<SocketAddr>>>,
 }
 
@@ -179,7 +180,7 @@ pub(super) struct GossipSockets {
     pub(super) config: GossipConfig,
     pub(super) address_book: AddressBook,
     inbox: ActiveInbox,
-    /// Empty after [`Self::close`].
+    /// The UDP sockets. The list is empty after [`Self::close`].
     udp: RwLock<Vec<Arc<UdpSocket>>>,
     tasks: tokio::sync::Mutex<JoinSet<()>>,
 }
@@ -240,8 +241,8 @@ impl GossipSockets {
         }
     }
 
-    /// Opens a TCP stream from the address that peers know for this node. The stream is announced first, so that the
-    /// peer accepts it even if the limit for this source IP has been reached.
+    /// Opens a TCP stream from the address that peers know for this node. The stream's source address and port are
+    /// first sent in an encrypted packet, so that the peer accepts it even if this IP has reached its connection limit.
     async fn connect(&self, to: SocketAddr) -> io::Result<GossipStream> {
         let new_socket = if to.is_ipv4() {
             TcpSocket::new_v4

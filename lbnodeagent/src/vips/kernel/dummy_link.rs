@@ -20,7 +20,7 @@ const MAX_INTERFACE_NAME_LEN: usize = 15;
 /// The attribute inside `IFLA_AF_SPEC` that holds a link's IPv4 settings (`linux/if_link.h`).
 const IFLA_INET_CONF: u16 = 1;
 
-/// From `linux/ip.h`.
+/// The ID of the `promote_secondaries` setting, from `linux/ip.h`.
 const IPV4_DEVCONF_PROMOTE_SECONDARIES: u16 = 20;
 
 /// The type of link that is actually used for routed VIPs.
@@ -118,7 +118,7 @@ impl KernelClient {
         let dummy = NewLink(LinkDummy::new(name).build());
         let mut result = self.request(format_args!("create dummy link {name}"), flags, dummy);
         if matches!(&result, Err(error) if error.has_errno(&[Errno::EOPNOTSUPP])) {
-            // If an earlier veth pair was renamed, its peer still has the name that the new peer needs.
+            // If an earlier veth pair was renamed, its other end still has the name that the new pair needs.
             let orphan = self.find_link(&veth_peer_name(name))?;
             if orphan.is_some_and(|link| DummyKind::from_link(&link) == DummyKind::VethPair) {
                 self.remove_dummy(&veth_peer_name(name))?;

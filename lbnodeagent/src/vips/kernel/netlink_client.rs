@@ -114,7 +114,8 @@ impl KernelClient {
         Self::connect_with_mark(AddressMark::for_running_kernel())
     }
 
-    /// Connects with a specific mark, so that tests can use the old kernels' mark on a new kernel.
+    /// Connects with a specific mark, so that tests on a new kernel can mark addresses as they would be marked on an
+    /// old one.
     pub fn connect_with_mark(mark: AddressMark) -> Result<Self, KernelError> {
         let changed = Arc::new(Notify::new());
         let cache = Arc::new(AddressCache::default());

@@ -13,13 +13,14 @@ use rtnetlink::packet_route::route::{RouteProtocol, RouteScope, RouteType};
 
 use super::netlink_client::KernelClient;
 
-/// From `linux/ip.h`.
+/// The ID of the `arp_announce` setting, from `linux/ip.h`.
 const IPV4_DEVCONF_ARP_ANNOUNCE: u16 = 18;
-/// From `linux/rtnetlink.h`.
+/// The ID of the `local` routing table, from `linux/rtnetlink.h`.
 const RT_TABLE_LOCAL: u32 = 255;
 
 impl KernelClient {
-    /// Undoes the side effects for all routed VIPs in a snapshot.
+    /// Removes the broadcast routes of all routed VIPs in a snapshot, and stops the kernel from using those VIPs as the
+    /// sender in ARP requests.
     pub fn correct_routed_vips(&self, kernel: &KernelSnapshot) {
         let vips = kernel.managed_addresses();
         if self.remove_broadcast_routes(vips.map(|vip| (vip.link, vip.ip, vip.prefix_len))) {
@@ -27,8 +28,8 @@ impl KernelClient {
         }
     }
 
-    /// Undoes the side effects after address changes. Removals count too, because the kernel also creates broadcast
-    /// routes when it promotes a secondary address.
+    /// Corrects the broadcast routes and ARP settings after routed VIPs have changed. Removals count too, because the
+    /// kernel also creates broadcast routes when it promotes a secondary address.
     pub(super) async fn correct_changed_vips(&self, changes: &[AddressChange]) {
         let vips = changes.iter().map(|change| match *change {
             AddressChange::Add(vip) | AddressChange::Refresh(vip) | AddressChange::Replace { new: vip, .. } => {
@@ -46,8 +47,8 @@ impl KernelClient {
     }
 
     /// Removes the broadcast routes of each routed prefix. They would prevent this node from connecting to the prefix's
-    /// last address, and before Linux 5.14 also to its first. Returns whether any of `vips`, given as link index, IP
-    /// and prefix length, is a routed IPv4 VIP.
+    /// last address, and before Linux 5.14 also to its first. Each of `vips` is a link index, an IP and a prefix
+    /// length. Returns whether any of them is a routed IPv4 VIP.
     fn remove_broadcast_routes(&self, vips: impl Iterator<Item = (u32, IpAddr, u8)>) -> bool {
         let dummy = self.dummy_index.load(Ordering::Relaxed);
         let prefixes = vips.filter_map(|(link, ip, prefix_len)| match ip {

@@ -119,12 +119,14 @@ pub(crate) struct NeighborReply {
     pub(crate) link: u32,
     pub(crate) ip: IpAddr,
     pub(crate) mac: Mac,
-    /// Whether it answers an ordinary ARP request. It may then come from a switch with ARP suppression.
+    /// Whether this is the reply to an ordinary ARP request rather than to a probe. Such a reply may come from a switch
+    /// with ARP suppression.
     pub(crate) is_to_arp_request: bool,
 }
 
-/// Receives address claims in one IP family, on all links in its network namespace. Only keep a listener for all claims
-/// open during a probe, because it would frequently wake an idle process.
+/// Receives the ARP or NDP packets that show that a host is using an address. It covers one IP family, on all links in
+/// its network namespace. A listener for all such packets would frequently wake an idle process, so only keep one open
+/// during a probe.
 #[derive(Debug)]
 pub struct ClaimListener(Socket);
 
@@ -146,7 +148,8 @@ impl ClaimListener {
         Self::with_filters(is_v4, &GRATUITOUS_ARP_FILTER, &UNSOLICITED_NA_FILTER)
     }
 
-    /// Listens only for replies to this host, and for beacons.
+    /// Listens only for replies to this host, and for the ARP probes with which other nodes show that they are on a
+    /// link.
     pub(crate) fn open_answers(is_v4: bool) -> io::Result<Self> {
         Self::with_filters(is_v4, &ARP_ANSWER_FILTER, &SOLICITED_NA_FILTER)
     }
