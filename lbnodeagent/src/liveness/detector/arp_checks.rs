@@ -20,8 +20,8 @@ use crate::vips::neighbor::frame::Mac;
 /// The minimum time between routine requests to one peer. With many peers, the interval grows so that the total rate
 /// stays constant.
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// How long a peer's result is kept after its next check was due. This must be longer than a peer might be without its
-/// IP.
+/// How long to remember which ARP requests a peer answers, after its next check was due. This must be longer than any
+/// time that a peer might spend without its IP.
 const RESULT_MEMORY: Duration = Duration::from_hours(1);
 /// A late reply no longer shows that the peer has its IP, so the check is repeated. On a slow link all replies are
 /// late, so the probe is sent anyway after this many repeats.

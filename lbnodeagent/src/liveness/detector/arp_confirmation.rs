@@ -13,8 +13,8 @@ use decisions::Uptime;
 pub(super) const MAX_PROBE_DELAY: Duration = Duration::from_millis(10);
 /// Requests belong to one series for this long, and a reply may answer any of them.
 const SERIES_TIMEOUT: Duration = Duration::from_millis(100);
-/// How many further replies count without a confirmation while the peer's agent stays silent. Confirming each reply
-/// would double the ARP rate, which switches limit.
+/// After one ARP reply has been confirmed with a probe, this many further replies are trusted without one, as long as
+/// the peer's agent stays silent. Confirming each reply would double the ARP rate, which switches limit.
 const REPLIES_PER_CONFIRMATION: u8 = 4;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,7 +72,8 @@ impl ArpConfirmation {
         RequestReply::Unconfirmed
     }
 
-    /// Records a reply that shows that the peer's kernel is alive. It `is_confirmed` if it answers a probe.
+    /// Records a reply that shows that the peer's kernel is alive. `is_confirmed` says whether it was a reply to a
+    /// probe.
     pub(super) const fn finish(&mut self, is_confirmed: bool) {
         self.stage = Stage::Idle;
         self.trusted_replies = if is_confirmed {

@@ -51,7 +51,8 @@ impl KernelProbeBudget {
         self.recent.iter().filter(counts).count() >= limit
     }
 
-    /// Removes the peer's last probe from the budget. A paced budget is a hard limit, so it gives no refunds.
+    /// Removes the peer's last probe from the budget. This does nothing if `is_paced` is set, because the budget is
+    /// then a hard limit.
     pub(super) fn refund(&mut self, peer: &Peer) {
         let last = self.recent.iter().rposition(|(_, other)| other == peer);
         if let Some(index) = last

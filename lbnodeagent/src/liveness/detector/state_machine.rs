@@ -58,7 +58,7 @@ pub struct FailureDetector {
     sequence: u64,
     /// When [`FailureDetector::poll`] should be called next.
     poll_deadline: Option<Uptime>,
-    /// The most that this node has run late, relative to `poll_deadline`, since the last poll.
+    /// The longest time by which this node has missed `poll_deadline` since the last poll.
     lag: Duration,
     mean_lag: Duration,
     timing: ProbeIntervals,
@@ -143,7 +143,7 @@ impl FailureDetector {
         self.update_alert_timeout();
     }
 
-    /// Lengthens the timeout for checks after an alert if the continuously probed targets reply irregularly.
+    /// Gives a node more time to reply after an alert about it, if the continuously probed targets reply irregularly.
     fn update_alert_timeout(&mut self) {
         let answering = self
             .active
@@ -317,7 +317,8 @@ impl FailureDetector {
         self.postpone_deadline();
     }
 
-    /// Finds the target with this link and MAC address whose kernel was probed recently, at an IP that `matches`.
+    /// Finds the target that has this link and MAC address, and whose kernel was probed recently. `matches` must return
+    /// true for the probed IP.
     fn find_probed(&self, now: Uptime, link: u32, mac: Mac, matches: impl Fn(IpAddr) -> bool) -> Option<ProbeTarget> {
         let (target, _) =
             self.active
@@ -341,8 +342,9 @@ impl FailureDetector {
             .take_while(move |(other, _)| target.is_some_and(|target| target.node == other.node))
     }
 
-    /// Postpones the poll deadline after a reply. The deadline must never move earlier here. Otherwise the same lag
-    /// would be discounted again for every packet, and a packet flood could keep a dead node alive.
+    /// Postpones the poll deadline after a reply, but never moves it earlier. `discount_lag` subtracts any time past
+    /// the deadline from the targets' silence. With an earlier deadline it would do so again for every packet, and a
+    /// flood could keep a dead node alive.
     fn postpone_deadline(&mut self) {
         self.poll_deadline = self.poll_deadline.max(self.next_deadline());
     }
@@ -481,9 +483,9 @@ impl FailureDetector {
         alerts
     }
 
-    /// Probes one address of a peer's kernel: the address with a due confirmation, or else the one that has waited
-    /// longest. `indexes` identifies the peer's monitors that need a probe. If the budget is exhausted, their timeouts
-    /// are postponed until enough probes have failed.
+    /// Probes one address of a peer's kernel. An address whose ARP reply still needs confirming comes first, and
+    /// otherwise the one that has waited longest. `indexes` identifies the peer's monitors that need a probe. If the
+    /// budget is exhausted, their timeouts are postponed until enough probes have failed.
     fn probe_kernel(&mut self, now: Uptime, peer: Peer, indexes: &[usize]) -> Option<OutgoingMessage> {
         let queue = indexes.iter().filter_map(|index| {
             let (_, monitor) = self.monitors.get(*index)?;

@@ -53,7 +53,7 @@ impl ArpFixture {
         fixture
     }
 
-    /// Stops the owner's agent, and delivers its watchers' alert.
+    /// Stops the owner's agent, and delivers the alert from the nodes that probe it continuously.
     fn stop_agent(&mut self) {
         self.has_agent = false;
         self.detector.handle_alert(self.now, &node_id("owner"), 75 * MS);
