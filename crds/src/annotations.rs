@@ -15,9 +15,11 @@ pub const ALLOCATED_BY: &str = "purelb.io/allocated-by";
 pub const ALLOCATED_FROM: &str = "purelb.io/allocated-from";
 /// `local` or `remote`, for `purelb.io/v2` groups only. Written by the allocator.
 pub const POOL_TYPE: &str = "purelb.io/pool-type";
-/// Node and interface that announce the IPv4 addresses. Written by the allocator. See [`announcing_key`].
+/// Who announces the IPv4 addresses: `NODE,INTERFACE`, or space-separated `NODE,INTERFACE,IP` entries. Written by the
+/// allocator.
 pub const ANNOUNCING_IPV4: &str = "purelb.io/announcing-IPv4";
-/// Node and interface that announce the IPv6 addresses. Written by the allocator. See [`announcing_key`].
+/// Who announces the IPv6 addresses: `NODE,INTERFACE`, or space-separated `NODE,INTERFACE,IP` entries. Written by the
+/// allocator.
 pub const ANNOUNCING_IPV6: &str = "purelb.io/announcing-IPv6";
 /// Comma-separated ServiceGroups to allocate from. The Service gets one address from each.
 pub const SERVICE_GROUP: &str = "purelb.io/service-group";
