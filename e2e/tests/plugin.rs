@@ -663,7 +663,8 @@ async fn report_with_slow_clocks(lab: &Lab, node: &str) -> Result<()> {
     let lbnode = json!({"apiVersion": "purelb.io/v2", "kind": "LBNode", "metadata": metadata(node), "spec": {}});
     let report = json!({"apiVersion": "purelb.io/v2", "kind": "LBNode", "metadata": metadata(node),
         "status": {"members": 1, "renewed": "2020-01-01T00:00:00Z"}});
-    let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata("purelb-allocator"),
+    let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
+        "metadata": metadata("purelb-allocator"),
         "spec": {"holderIdentity": "slow", "leaseDurationSeconds": 600, "renewTime": "2020-01-01T00:00:00.000000Z"}});
 
     lab.apply(&lbnode).await?;

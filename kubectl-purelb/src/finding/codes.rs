@@ -9,7 +9,8 @@ use super::model::{FindingArea, FindingCode, Severity, area_of_code};
 
 /// Each entry has a name, a severity, the symptoms that the problem can cause, a title, the cause, a check and a fix.
 macro_rules! codes {
-    ($($name:ident $severity:ident [$($symptom:ident),*] $title:literal $cause:literal $see:literal $fix:literal;)*) => {
+    ($($name:ident $severity:ident [$($symptom:ident),*]
+       $title:literal $cause:literal $see:literal $fix:literal;)*) => {
         $(
             #[doc = $title]
             pub const $name: $crate::finding::FindingCode = $crate::finding::FindingCode {

@@ -144,7 +144,13 @@ fn host_port_of_metallb_is_named_before_and_after_the_installation() {
     ]);
     cluster.foreign_balancers.push(metallb());
     let before_install = render_table(&check::check_before_install(&ClusterView::new(&cluster)));
-    for text in [before_install, finding_message(&cluster, "PLB103")] {
+    agent_status(&mut cluster, 0).announcing.clear();
+    let explanation = first_two_lines(&cluster);
+    assert!(
+        explanation.contains("\nPod purelb/agent: no node can run it"),
+        "{explanation}"
+    );
+    for text in [before_install, explanation] {
         assert!(text.contains("7472") && text.contains("metricsPort=7933"), "{text}");
     }
 }

@@ -126,7 +126,7 @@ fn describe_cause(diagnosis: &Diagnosis<'_>, cause: &Finding) -> String {
         // The headline has the refusal's message already.
         Some(refusal) if diagnosis.symptom == Symptom::NoAddress => describe_fix(diagnosis, cause, refusal),
         _ if cause.is_split_brain() => format!("{} (split brain): {}", cause.code, cause.message),
-        _ if cause.object.starts_with("Node ") || cause.code == "PLB315" => {
+        _ if cause.object.starts_with("Node ") || matches!(cause.code, "PLB103" | "PLB315") => {
             format!("{}: {}", cause.object, cause.message)
         }
         _ => format!("{}: {}", cause.code, cause.message),
