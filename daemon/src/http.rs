@@ -122,7 +122,8 @@ impl ApiClientMetrics {
 /// that is `None`, the servers listen on all addresses by default. `client` is used to authorize requests for metrics.
 /// The caller's main loop must answer the returned state requests.
 ///
-/// # Errors Fails if a port is in use, or a listen address doesn't belong to this host. The error includes the address
+/// # Errors
+/// Fails if a port is in use, or a listen address doesn't belong to this host. The error includes the address
 /// and port.
 pub async fn serve_http(
     listen: &ListenFlags,

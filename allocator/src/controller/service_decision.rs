@@ -83,7 +83,8 @@ pub(super) fn decide_service<'a>(
 ) -> ServiceDecision<'a> {
     match parsed {
         _ if is_finalizing(service) => ServiceDecision::Release(events::service_deleted()),
-        // If the Service was served before the configured classes changed, let it keep its addresses.
+        // If another installation serves the Service, or this one did before the configured classes changed, let the
+        // Service keep its addresses.
         ParsedService::Unmanaged if class::serving_namespace(service).is_some() => ServiceDecision::Ignore,
         ParsedService::Unmanaged if ctx.config.classes.excludes(service) => ServiceDecision::Disown,
         ParsedService::Unmanaged => ServiceDecision::Ignore,

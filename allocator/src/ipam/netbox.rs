@@ -166,7 +166,8 @@ impl NetboxClient {
     /// Allocates addresses for a Service. Addresses whose NetBox description already names the Service are reused.
     /// Otherwise the first free ones are taken.
     ///
-    /// # Errors Fails if a request fails or the pool is exhausted. Any addresses that were already allocated stay
+    /// # Errors
+    /// Fails if a request fails or the pool is exhausted. Any addresses that were already allocated stay
     /// allocated to the Service.
     pub async fn allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
         let mark = service_mark(&query.service);
@@ -214,7 +215,8 @@ impl NetboxClient {
 
     /// Removes a Service's name from the NetBox description of one or all of its addresses.
     ///
-    /// # Errors Fails if a request fails.
+    /// # Errors
+    /// Fails if a request fails.
     pub async fn release(&self, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
         let mark = service_mark(service);
         for entry in self.find_marked(&mark).await? {
@@ -501,7 +503,8 @@ pub fn has_service_mark(description: &str) -> bool {
 
 /// Appends a Service's `[namespace/name]` mark to a description.
 ///
-/// # Errors Fails if the description would exceed NetBox's length limit.
+/// # Errors
+/// Fails if the description would exceed NetBox's length limit.
 pub fn add_mark(description: &str, mark: &str) -> Result<String, IpamError> {
     let marked = format!("{description} {mark}").trim_start().to_owned();
     if marked.chars().count() <= MAX_DESCRIPTION_CHARS {

@@ -15,7 +15,8 @@ use crate::vips::neighbor::AnnounceTarget;
 #[derive(Debug)]
 pub(super) struct FullSyncResult {
     pub(super) config: NodeConfig,
-    /// The kernel's links and addresses. VIP addresses are included only while a step is placing them.
+    /// The kernel's links and addresses. The addresses that the agent manages (its VIPs) are only included while they
+    /// are being reconciled, and are dropped from the snapshot afterwards.
     pub(super) kernel: KernelSnapshot,
     pub(super) nodes: CandidateSnapshot,
     /// The links on which this node must not take over any more VIPs.

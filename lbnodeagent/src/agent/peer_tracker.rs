@@ -161,8 +161,8 @@ impl PeerTracker {
             .map(|(target, _)| &target.node)
             .collect();
         if is_working {
-            // When a node reconnects, gossip can briefly drop healthy peers. Don't count the peers that still respond
-            // on the node network.
+            // When a node reconnects, gossip can briefly drop healthy peers. A peer that still responds on the node
+            // network is therefore not counted as being on the other side of a partition.
             let family = Family::of(ctx.settings.host);
             for (target, state) in states {
                 if *state == PeerState::Agent && target.link == link && Family::of(target.address) == family {

@@ -142,9 +142,11 @@ impl VipPlanner {
 
     // ---- before an election ---------------------------------------------------------------------
 
-    /// Adopts the addresses that a killed PureLB agent left on this node. PureLB doesn't mark its addresses, so an
-    /// address is adopted if it is a Service's VIP, or if it is on the dummy interface and belongs to a pool. The
-    /// node's own addresses are never adopted, even if a pool contains them.
+    /// Adopts the addresses that a killed PureLB agent left on this node. Does nothing after the first plan.
+    ///
+    /// PureLB doesn't mark its addresses, so they have to be inferred. An address on the dummy interface is adopted if
+    /// it is a Service's VIP or belongs to a pool. On other interfaces, it must be a Service's VIP, and must not be a
+    /// primary IPv4 address. The node's own addresses are never adopted, even if a pool contains them.
     pub(super) fn adopt_leftovers(&self, ctx: &Context, config: &NodeConfig, kernel: &mut KernelSnapshot) {
         if self.has_planned {
             return;
@@ -695,7 +697,7 @@ impl VipPlanner {
         }
     }
 
-    // ---- the end --------------------------------------------------------------------------------
+    // ---- withdrawing all VIPs -------------------------------------------------------------------
 
     /// Forgets all VIPs. Call this when no LBNodeAgent applies to this node.
     pub(super) fn withdraw_all(&mut self, ctx: &Context, effects: &mut EffectQueue) {

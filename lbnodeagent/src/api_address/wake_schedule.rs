@@ -106,8 +106,9 @@ impl WakeSchedule {
         self.has_new_list = true;
     }
 
-    /// Returns the announcements and connection resets that are due. While another node also holds the VIP
-    /// (`has_rival`), that node's client lists don't restart the announcement rounds.
+    /// Returns the announcements and connection resets that are due. Receiving another node's list of client
+    /// connections normally restarts the series of announcements, but not while another node also holds the VIP
+    /// (`has_rival`).
     pub fn poll(&mut self, now: Uptime, has_address: bool, has_rival: bool) -> WakeWork {
         if !has_address {
             (self.rounds, self.queue) = (None, Vec::new());

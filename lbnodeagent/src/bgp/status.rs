@@ -244,8 +244,8 @@ impl UnadvertisedCause {
         self.into()
     }
 
-    /// The key for deduplicating events: a Service gets a new event when the key changes. A daemon without neighbors
-    /// has its own key, because a restarted daemon has none until it is configured.
+    /// The key for deduplicating events: a Service gets a new event when the key changes. The case of no neighbors gets
+    /// a separate key, because a restarted daemon has no neighbors until it is configured.
     pub(crate) fn event_key(&self) -> &'static str {
         match self {
             Self::NoSession(sessions) if sessions.is_empty() => "no-neighbor",

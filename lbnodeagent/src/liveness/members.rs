@@ -397,8 +397,8 @@ impl Membership {
         nearest.map(ipnet::IpNet::addr)
     }
 
-    /// Tells the members that this node is leaving, and closes the sockets. This takes at most half a second. Later
-    /// calls that need the gossip return [`GossipError::Left`].
+    /// Tells the members that this node is leaving, and closes the sockets. This takes at most half a second.
+    /// Afterwards, methods that need to contact other members return [`GossipError::Left`].
     pub async fn leave(&self) {
         self.has_left.send_replace(true);
         let leave = async { self.gossip.list.read().await.leave(LEAVE_TIMEOUT).await };

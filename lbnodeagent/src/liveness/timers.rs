@@ -50,8 +50,8 @@ pub(crate) const TAKEOVER_NOTICE_PERIOD: Duration = Duration::from_millis(1500);
 /// but this timeout must outlast the restart of an API server or a switch. Otherwise all nodes could drop their VIPs at
 /// once.
 pub const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// If a node that left the gossip long ago announces a VIP, the owner waits this long before it reannounces its VIPs.
-/// The departed node can take this long to notice that it is isolated, and to release the VIPs.
+/// How long a node waits before reannouncing its VIPs, after one of them was announced by a node that left the gossip
+/// cluster long ago. The departed node can take this long to notice that it is isolated, and to release the VIPs.
 pub(crate) const LATE_RECLAIM_DELAY: Duration = Duration::from_secs(10);
 /// The minimum time between the reannouncements that follow `LATE_RECLAIM_DELAY`. In a lasting partition, it keeps two
 /// nodes from announcing a VIP more often than they would anyway.

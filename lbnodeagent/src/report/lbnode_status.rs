@@ -489,7 +489,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// A kernel with eth0, which has the default route, eth1 and the dummy interface.
+    /// A kernel with three links: eth0, eth1 and the dummy interface. The default routes use eth0.
     fn kernel() -> KernelSnapshot {
         let link = |index, name: &str| Link {
             index,

@@ -55,7 +55,7 @@ pub struct ConflictProbeParams {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AnsweringHost {
     pub mac: Mac,
-    /// The entry in [`ConflictProbeParams::node_addresses`] that this host also answered for, if any.
+    /// The node IP from [`ConflictProbeParams::node_addresses`] that the answering host also replied for, if any.
     pub node_address: Option<IpAddr>,
 }
 

@@ -36,7 +36,8 @@ pub(super) struct ArpChecks {
     peers: BTreeMap<PeerKey, PeerResult>,
     unanswered_request: Option<LinkProbe>,
     requested_at: Uptime,
-    /// Consecutive probes that weren't sent because the reply before them came too late.
+    /// The number of consecutive ARP probes that were skipped because the peer replied too late to the ordinary ARP
+    /// request that precedes each probe.
     skipped_probes: u32,
 }
 

@@ -198,8 +198,8 @@ impl FailureDetector {
     /// Handles an authenticated reply to one of this process's probes.
     pub fn handle_agent_answer(&mut self, now: Uptime, sequence: u64, penalty: u8) {
         self.discount_lag(now);
-        // Each reply is only accepted once. The exception is a probe's last heartbeat, which may be repeated until the
-        // next probe's heartbeats arrive.
+        // A probe requests a series of replies (heartbeats), each of which is only accepted once. The exception is the
+        // last one in the series, which the target may repeat until it receives the next probe.
         let pending = self.pending_answers.remove(&sequence);
         let Some((index, at)) = pending.or_else(|| self.find_repeated_heartbeat(sequence)) else {
             return;

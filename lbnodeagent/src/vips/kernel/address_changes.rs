@@ -125,8 +125,9 @@ impl KernelClient {
         applied.collect()
     }
 
-    /// Replaces a managed address. IPv4 allows the same address with two prefix lengths, so the new one is added before
-    /// the old one is removed. IPv6 doesn't allow that, but can update everything except the prefix length in place.
+    /// Replaces a managed address. An IPv6 address with an unchanged prefix length is updated in place. If an IPv4
+    /// prefix length changes, the new address is added before the old one is removed, because IPv4 allows both at once.
+    /// In all other cases, the old address must be removed first.
     fn replace_address(&self, old_prefix_len: u8, new: &VipAddress) -> Result<(), KernelError> {
         let same_prefix = old_prefix_len == new.prefix_len;
         if new.ip.is_ipv6() && same_prefix {

@@ -15,8 +15,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep_until};
 
-/// How often a send is attempted while the socket buffer or transmit queue is full. The retries take about 50 ms in
-/// total.
+/// The maximum number of attempts to send a frame while the socket buffer or transmit queue is full. The retries take
+/// about 50 ms in total.
 const MAX_SEND_ATTEMPTS: u32 = 25;
 const SEND_RETRY_DELAY: Duration = Duration::from_millis(2);
 
