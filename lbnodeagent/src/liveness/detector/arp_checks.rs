@@ -7,6 +7,7 @@
 //! `rp_filter`.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use crate::vips::neighbor::frame::Mac;
 /// The minimum time between routine requests to one peer. With many peers, the interval grows so that the total rate
 /// stays constant.
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// How long to remember which ARP requests a peer answers, after its next check was due. This must be longer than any
-/// time that a peer might spend without its IP.
+/// How long to remember which ARP requests an absent peer answers. This must be longer than any time that a peer might
+/// spend without its IP.
 const RESULT_MEMORY: Duration = Duration::from_hours(1);
 /// A late reply no longer shows that the peer has its IP, so the check is repeated. On a slow link all replies are
 /// late, so the probe is sent anyway after this many repeats.
@@ -47,6 +48,8 @@ struct PeerResult {
     /// Consecutive requests without a reply.
     misses: u32,
     due_at: Uptime,
+    /// The last poll at which the peer was alive.
+    alive_at: Option<Uptime>,
 }
 
 impl ArpChecks {
@@ -78,7 +81,7 @@ impl ArpChecks {
                 self.record_miss(now, &peer);
             }
         }
-        self.peers.retain(|_, result| now < result.due_at + RESULT_MEMORY);
+        self.track_peers(now, alive, healthy);
 
         self.requested_at = now;
         self.unanswered_request = match self.links.poll(now, healthy) {
@@ -96,12 +99,9 @@ impl ArpChecks {
         let key = (link, ip, mac);
         self.unanswered_request.take_if(|peer| peer_key(peer) == key)?;
 
-        let result = PeerResult {
-            has_replied: true,
-            misses: 0,
-            due_at: now + self.recheck_interval(),
-        };
-        self.peers.insert(key, result);
+        let due_at = now + self.recheck_interval();
+        let result = self.peers.entry(key).or_default();
+        (result.has_replied, result.misses, result.due_at) = (true, 0, due_at);
 
         let probe = self.links.pending_probe()?;
         if now >= self.requested_at + MAX_PROBE_DELAY && self.skipped_probes < MAX_SKIPPED_PROBES {
@@ -117,6 +117,23 @@ impl ArpChecks {
         self.links.handle_reply(now, link, ip, mac);
     }
 
+    /// Schedules a request for each peer that is new or has returned, and forgets peers that are long gone. All nodes
+    /// notice such a peer together, so they spread their requests. Its replies could otherwise exceed the ARP rate
+    /// limit of its switch port.
+    fn track_peers(&mut self, now: Uptime, alive: &[LinkProbe], healthy: &[LinkProbe]) {
+        for peer in alive {
+            let result = self.peers.entry(peer_key(peer)).or_default();
+            let has_appeared = result.alive_at.is_none_or(|at| now >= at + CHECK_INTERVAL);
+            result.alive_at = Some(now);
+            if has_appeared && !healthy.contains(peer) {
+                result.due_at = result.due_at.max(now + stagger(&peer.1, alive.len()));
+            }
+        }
+
+        let is_recent = |at| now < at + RESULT_MEMORY;
+        self.peers.retain(|_, result| result.alive_at.is_some_and(is_recent));
+    }
+
     fn record_miss(&mut self, now: Uptime, peer: &LinkProbe) {
         let interval = self.recheck_interval();
         let result = self.peers.entry(peer_key(peer)).or_default();
@@ -128,7 +145,7 @@ impl ArpChecks {
         };
     }
 
-    /// Returns the peer whose request is most overdue, if any. Peers that have never been checked come first.
+    /// The peer whose request is the most overdue, if any.
     fn find_due_peer(&self, now: Uptime, alive: &[LinkProbe]) -> Option<LinkProbe> {
         let candidates = alive.iter().filter(|(_, probe)| !probe.own_ip.is_unspecified());
         let peer = candidates.min_by_key(|peer| self.result(peer).due_at)?;
@@ -147,6 +164,13 @@ impl ArpChecks {
 
 const fn peer_key((link, probe): &LinkProbe) -> PeerKey {
     (*link, probe.ip, probe.mac)
+}
+
+/// A delay of less than one second per peer, which differs for each pair of nodes.
+fn stagger(probe: &NeighborProbeParams, peer_count: usize) -> Duration {
+    let mut hasher = DefaultHasher::new();
+    (probe.own_ip, probe.ip).hash(&mut hasher);
+    Duration::from_secs(hasher.finish() % (peer_count as u64).max(1))
 }
 
 fn without_sender((link, probe): LinkProbe) -> LinkProbe {
@@ -232,14 +256,42 @@ mod tests {
         assert!(checks.answers_requests(LINK, peers[0].1) && !checks.passes_probes(LINK));
     }
 
+    /// A switch with ARP inspection shuts a port down above 15 packets per second.
+    #[test]
+    fn new_or_returning_node_is_not_asked_by_all_peers_at_once() {
+        let peers: Vec<_> = (1..=32).map(peer).collect();
+        let mut requests_per_second = BTreeMap::<u64, usize>::new();
+        for host in 101..=132 {
+            let own_ip = [10, 0, 0, host].into();
+            let with_own_ip = |(link, probe): &LinkProbe| (*link, NeighborProbeParams { own_ip, ..*probe });
+            let peers: Vec<_> = peers.iter().map(with_own_ip).collect();
+
+            let mut checks = ArpChecks::default();
+            for second in 0..400 {
+                // The last peer starts with the others, leaves, and returns when its check is overdue.
+                let now = Uptime::from_secs(second);
+                let alive = &peers[..if (80..300).contains(&second) { 31 } else { 32 }];
+                if let Some((link, request)) = checks.poll(now, alive, &[]) {
+                    checks.handle_request_reply(now, link, request.ip, request.mac);
+                    *requests_per_second.entry(second).or_default() += usize::from(request.ip == peers[31].1.ip);
+                }
+            }
+        }
+        assert_eq!(requests_per_second.values().sum::<usize>(), 2 * 32);
+        assert!(
+            requests_per_second.values().all(|count| *count <= 7),
+            "{requests_per_second:?}"
+        );
+    }
+
     #[test]
     fn large_subnet_is_learned_and_then_checked_slowly() {
         let mut checks = ArpChecks::default();
         let peers: Vec<_> = (1..=128).map(peer).collect();
-        run(&mut checks, 0..170, &peers, [true; 2]);
+        run(&mut checks, 0..220, &peers, [true; 2]);
         assert!(peers.iter().all(|(link, probe)| checks.answers_requests(*link, *probe)));
 
-        run(&mut checks, 170..1_000, &peers, [true; 2]);
+        run(&mut checks, 220..1_000, &peers, [true; 2]);
         let [requests, probes] = run(&mut checks, 1_000..7_000, &peers, [true; 2]);
         assert!(requests <= 2_500 && probes == 1_200, "{requests}, {probes}");
     }

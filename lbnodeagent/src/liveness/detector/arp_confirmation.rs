@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use decisions::Uptime;
 
-/// The longest time from an answered request to its probe. After that, the peer may have begun to check its IP. A
-/// switch answers sooner, so a later reply counts without a confirmation.
+/// The longest time from an answered request to its probe. After that, the peer may have begun to check its IP, so
+/// one late reply counts without a confirmation. The next one is confirmed anyway, because the switch may be slow.
 pub(super) const MAX_PROBE_DELAY: Duration = Duration::from_millis(10);
 /// Requests belong to one series for this long, and a reply may answer any of them.
 const SERIES_TIMEOUT: Duration = Duration::from_millis(100);
@@ -23,7 +23,7 @@ enum Stage {
     Idle,
     /// Ordinary requests have been sent since this time.
     Requesting(Uptime),
-    /// The request that was sent at this time has been answered, so a probe is due.
+    /// A request has been answered, so a probe is due. Its maximum delay counts from this time.
     Answered(Uptime),
 }
 
@@ -32,8 +32,10 @@ enum Stage {
 pub(super) enum RequestReply {
     /// The peer is alive.
     Trusted,
-    /// A probe must follow.
-    Unconfirmed,
+    /// The reply came too late for a probe to follow. The peer counts as alive only until the next request.
+    Late,
+    /// A probe must follow. The reply has taken this much of the peer's timeout.
+    Unconfirmed(Duration),
     /// No request was waiting for a reply.
     Unexpected,
 }
@@ -42,11 +44,13 @@ pub(super) enum RequestReply {
 pub(super) struct ArpConfirmation {
     stage: Stage,
     trusted_replies: u8,
+    /// Whether a late reply has counted since the last confirmation.
+    has_trusted_late_reply: bool,
 }
 
 impl ArpConfirmation {
     pub(super) fn is_probe_due(&self, now: Uptime) -> bool {
-        matches!(self.stage, Stage::Answered(sent_at) if now < sent_at + MAX_PROBE_DELAY)
+        matches!(self.stage, Stage::Answered(since) if now < since + MAX_PROBE_DELAY)
     }
 
     /// Records that the next ARP packet is sent. Returns true if it must be a probe instead of an ordinary request.
@@ -64,18 +68,25 @@ impl ArpConfirmation {
         let Stage::Requesting(since) = self.stage else {
             return RequestReply::Unexpected;
         };
-        if self.trusted_replies > 0 || now >= since + MAX_PROBE_DELAY {
+        if self.trusted_replies > 0 {
             return RequestReply::Trusted;
         }
 
-        self.stage = Stage::Answered(since);
-        RequestReply::Unconfirmed
+        let delay = now.saturating_duration_since(since);
+        let is_late = delay >= MAX_PROBE_DELAY;
+        if is_late && !self.has_trusted_late_reply {
+            self.has_trusted_late_reply = true;
+            return RequestReply::Late;
+        }
+        self.stage = Stage::Answered(if is_late { now } else { since });
+        RequestReply::Unconfirmed(delay.min(SERIES_TIMEOUT))
     }
 
     /// Records a reply that shows that the peer's kernel is alive. `is_confirmed` says whether it was a reply to a
     /// probe.
     pub(super) const fn finish(&mut self, is_confirmed: bool) {
         self.stage = Stage::Idle;
+        self.has_trusted_late_reply &= !is_confirmed;
         self.trusted_replies = if is_confirmed {
             REPLIES_PER_CONFIRMATION
         } else {

@@ -243,7 +243,7 @@ impl FailureDetector {
     pub fn handle_kernel_answer(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
         self.discount_lag(now);
         if let Some(answered) = self.find_probed(now, link, mac, |probed_ip| probed_ip == ip) {
-            self.record_kernel_answer(now, &answered, true);
+            self.record_kernel_answer(now, &answered, None);
         }
         self.postpone_deadline();
     }
@@ -261,30 +261,32 @@ impl FailureDetector {
                 RequestReply::Trusted
             };
             match reply {
-                RequestReply::Trusted => self.record_kernel_answer(now, &answered, false),
-                RequestReply::Unconfirmed => self.await_confirmation(&answered),
+                RequestReply::Trusted | RequestReply::Late => self.record_kernel_answer(now, &answered, Some(reply)),
+                RequestReply::Unconfirmed(delay) => self.await_confirmation(now, &answered, delay),
                 RequestReply::Unexpected => {}
             }
         }
         self.postpone_deadline();
     }
 
-    /// Takes the answered request out of the probe budget and the failed probes, because its confirmation replaces it.
-    fn await_confirmation(&mut self, answered: &ProbeTarget) {
+    /// Gives back the time and the probe budget that the answered request used, so that its confirmation can use them.
+    fn await_confirmation(&mut self, now: Uptime, answered: &ProbeTarget, delay: Duration) {
         self.kernel_probes.refund(&(answered.node.clone(), Family::V4));
         for (target, monitor) in self.monitors_of(Some(answered)) {
-            if target.address.is_ipv4() {
-                monitor.unanswered_kernel_probes = monitor.unanswered_kernel_probes.saturating_sub(1);
+            if target.address.is_ipv4() && monitor.unanswered_kernel_probes > 0 {
+                monitor.unanswered_kernel_probes -= 1;
+                monitor.discount_lag(now, delay);
             }
         }
     }
 
     /// Records that a kernel is alive. The reply also counts for the node's other addresses in the same IP family,
-    /// unless they have an unanswered probe.
-    fn record_kernel_answer(&mut self, now: Uptime, answered: &ProbeTarget, is_confirmed: bool) {
+    /// unless they have an unanswered probe. `request_reply` is set if it answers an ordinary ARP request.
+    fn record_kernel_answer(&mut self, now: Uptime, answered: &ProbeTarget, request_reply: Option<RequestReply>) {
         let node_count = u32::try_from(self.indexes_by_node.len()).unwrap_or(u32::MAX);
         for (target, monitor) in self.monitors_of(Some(answered)) {
             let ttl = match monitor.config.mode {
+                _ if request_reply == Some(RequestReply::Late) => KERNEL_ANSWER_TTL,
                 ProbeMode::Continuous => KERNEL_ANSWER_TTL,
                 ProbeMode::Slow | ProbeMode::OnAlert => KERNEL_ANSWER_TTL.max(KERNEL_PROBE_STAGGER * node_count),
             };
@@ -293,7 +295,7 @@ impl FailureDetector {
                 monitor.extend_kernel_life(now + ttl);
                 monitor.unanswered_alert_at = None;
                 monitor.unanswered_kernel_probes = 0;
-                monitor.arp_confirmation.finish(is_confirmed);
+                monitor.arp_confirmation.finish(request_reply.is_none());
             }
         }
     }

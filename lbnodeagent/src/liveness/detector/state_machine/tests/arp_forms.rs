@@ -159,7 +159,7 @@ fn peer_that_loses_its_ip_after_a_reply_gets_no_late_probe() {
 }
 
 #[test]
-fn arp_suppression_delays_detection_by_one_round_trip() {
+fn arp_suppression_delays_detection_only_by_round_trips() {
     for mode in MODES {
         let [plain, suppressed] = [false, true].map(|answers_requests| {
             let mut fixture = ArpFixture::new(mode, |_| {});
@@ -167,8 +167,20 @@ fn arp_suppression_delays_detection_by_one_round_trip() {
             (fixture.answers_requests, fixture.answers_probes) = (answers_requests, false);
             (fixture.run_until_silent(200 * MS).unwrap(), fixture.sent)
         });
-        assert!(suppressed.0 <= plain.0 + MS, "{plain:?}, {suppressed:?}");
+        assert!(suppressed.0 <= plain.0 + 3 * MS, "{plain:?}, {suppressed:?}");
         assert_eq!((plain.1, suppressed.1), (vec![false; 3], [false, true].repeat(3)));
+    }
+}
+
+#[test]
+fn slow_arp_suppression_hides_a_death_only_until_the_next_request() {
+    for (mode, round_trip) in MODES.into_iter().flat_map(|mode| [(mode, 12), (mode, 22)]) {
+        let mut fixture = ArpFixture::new(mode, |fixture| fixture.arp_round_trip = round_trip * MS);
+        fixture.stop_agent();
+        fixture.answers_probes = false;
+        // The late reply counts for a second, and a target without heartbeats is checked twice per second.
+        let silent_after = fixture.run_until_silent(2_200 * MS);
+        assert!(silent_after.is_some(), "{mode:?}, {round_trip} ms: {:?}", fixture.sent);
     }
 }
 
