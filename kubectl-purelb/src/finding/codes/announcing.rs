@@ -76,6 +76,6 @@ codes! {
         "Start the agent, or run `ip address flush dev kube-lb0`.";
     PLB452 Note [NoReply] "a network policy admits only nodes and Pods"
         "With DSR, it [blocks all other clients](dsr-reference.md#serving-nodes), even with the `Cluster` policy."
-        "`kubectl get networkpolicies -n NAMESPACE`"
+        "`kubectl get networkpolicies.networking.k8s.io -n NAMESPACE`"
         "Set `directServerReturn: false`, or allow the clients as well as the node and Pod networks.";
 }
