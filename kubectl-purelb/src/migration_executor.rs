@@ -402,8 +402,20 @@ async fn restore_load_balancer(client: &Client, key: &ServiceKey, mut spec: Valu
     fields.insert("type".to_owned(), "LoadBalancer".into());
     fields.insert("loadBalancerClass".to_owned(), LOAD_BALANCER_CLASSES[0].into());
 
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {SAVED_SPEC_ANNOTATION: null}}, "spec": spec}));
-    let patched = service_api(client, key).patch(&key.name, &patch_params(), &patch).await;
+    let services = service_api(client, key);
+    let params = patch_params();
+    let patch_with =
+        |spec: Value| Patch::Merge(json!({"metadata": {"annotations": {SAVED_SPEC_ANNOTATION: null}}, "spec": spec}));
+    let mut patched = services.patch(&key.name, &params, &patch_with(json!(fields))).await;
+
+    // The health check port is freed while the Service is released, and the API server doesn't always grant it again.
+    let is_port_taken = matches!(&patched, Err(error) if error.to_string().contains("HealthCheck NodePort"));
+    if is_port_taken && fields.remove("healthCheckNodePort").is_some() {
+        print_stderr(format!(
+            "{key} gets a new healthCheckNodePort, because its old one is taken"
+        ));
+        patched = services.patch(&key.name, &params, &patch_with(json!(fields))).await;
+    }
     let service = patched.with_context(|| {
         format!(
             "Service {key} is not a load balancer now, because it could not be changed back. Run the same command to \

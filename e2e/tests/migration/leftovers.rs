@@ -179,9 +179,11 @@ fn repeated_move_removes_temporary_pins() -> Result<()> {
         let own_pin = json!({"metadata": {"annotations": {"purelb.io/addresses": "10.31.200.12 "}}});
         client.patch("edited", own_pin).await?;
 
-        // `move` is killed after it has released one Service of a pair.
+        // `move` is killed after it has released one Service of a pair, whose health check port is then taken.
+        let taken_port = web_service_json(&lab, "waiting").await?["spec"]["ports"][0]["nodePort"].take();
+        let saved_spec = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": taken_port});
         let annotations = json!({
-            "purelb.io/moving": "{}",
+            "purelb.io/moving": saved_spec.to_string(),
             "purelb.io/addresses": "10.31.200.17",
             "kubectl.purelb.io/temporary-pin": r#"{"addresses": "10.31.200.17"}"#,
         });
