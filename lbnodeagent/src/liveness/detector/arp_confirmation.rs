@@ -9,7 +9,7 @@ use std::time::Duration;
 use decisions::Uptime;
 
 /// The longest time from an answered request to its probe. After that, the peer may have begun to check its IP, so
-/// one late reply counts without a confirmation. The next one is confirmed anyway, because the switch may be slow.
+/// the request is repeated. A second late reply is confirmed anyway, because the link or the switch may be slow.
 pub(super) const MAX_PROBE_DELAY: Duration = Duration::from_millis(10);
 /// Requests belong to one series for this long, and a reply may answer any of them.
 const SERIES_TIMEOUT: Duration = Duration::from_millis(100);
@@ -32,9 +32,7 @@ enum Stage {
 pub(super) enum RequestReply {
     /// The peer is alive.
     Trusted,
-    /// The reply came too late for a probe to follow. The peer counts as alive only until the next request.
-    Late,
-    /// A probe must follow. The reply has taken this much of the peer's timeout.
+    /// A probe or another request must follow. The reply has taken this much of the peer's timeout.
     Unconfirmed(Duration),
     /// No request was waiting for a reply.
     Unexpected,
@@ -44,8 +42,8 @@ pub(super) enum RequestReply {
 pub(super) struct ArpConfirmation {
     stage: Stage,
     trusted_replies: u8,
-    /// Whether a late reply has counted since the last confirmation.
-    has_trusted_late_reply: bool,
+    /// Whether a reply has come too late for a probe since the last confirmation.
+    has_late_reply: bool,
 }
 
 impl ArpConfirmation {
@@ -73,12 +71,13 @@ impl ArpConfirmation {
         }
 
         let delay = now.saturating_duration_since(since);
-        let is_late = delay >= MAX_PROBE_DELAY;
-        if is_late && !self.has_trusted_late_reply {
-            self.has_trusted_late_reply = true;
-            return RequestReply::Late;
-        }
-        self.stage = Stage::Answered(if is_late { now } else { since });
+        self.stage = if delay < MAX_PROBE_DELAY {
+            Stage::Answered(since)
+        } else if std::mem::replace(&mut self.has_late_reply, true) {
+            Stage::Answered(now)
+        } else {
+            Stage::Idle
+        };
         RequestReply::Unconfirmed(delay.min(SERIES_TIMEOUT))
     }
 
@@ -86,7 +85,7 @@ impl ArpConfirmation {
     /// probe.
     pub(super) const fn finish(&mut self, is_confirmed: bool) {
         self.stage = Stage::Idle;
-        self.has_trusted_late_reply &= !is_confirmed;
+        self.has_late_reply &= !is_confirmed;
         self.trusted_replies = if is_confirmed {
             REPLIES_PER_CONFIRMATION
         } else {

@@ -243,7 +243,7 @@ impl FailureDetector {
     pub fn handle_kernel_answer(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
         self.discount_lag(now);
         if let Some(answered) = self.find_probed(now, link, mac, |probed_ip| probed_ip == ip) {
-            self.record_kernel_answer(now, &answered, None);
+            self.record_kernel_answer(now, &answered, true);
         }
         self.postpone_deadline();
     }
@@ -261,7 +261,7 @@ impl FailureDetector {
                 RequestReply::Trusted
             };
             match reply {
-                RequestReply::Trusted | RequestReply::Late => self.record_kernel_answer(now, &answered, Some(reply)),
+                RequestReply::Trusted => self.record_kernel_answer(now, &answered, false),
                 RequestReply::Unconfirmed(delay) => self.await_confirmation(now, &answered, delay),
                 RequestReply::Unexpected => {}
             }
@@ -281,12 +281,11 @@ impl FailureDetector {
     }
 
     /// Records that a kernel is alive. The reply also counts for the node's other addresses in the same IP family,
-    /// unless they have an unanswered probe. `request_reply` is set if it answers an ordinary ARP request.
-    fn record_kernel_answer(&mut self, now: Uptime, answered: &ProbeTarget, request_reply: Option<RequestReply>) {
+    /// unless they have an unanswered probe. `is_confirmed` is false for the reply to an ordinary ARP request.
+    fn record_kernel_answer(&mut self, now: Uptime, answered: &ProbeTarget, is_confirmed: bool) {
         let node_count = u32::try_from(self.indexes_by_node.len()).unwrap_or(u32::MAX);
         for (target, monitor) in self.monitors_of(Some(answered)) {
             let ttl = match monitor.config.mode {
-                _ if request_reply == Some(RequestReply::Late) => KERNEL_ANSWER_TTL,
                 ProbeMode::Continuous => KERNEL_ANSWER_TTL,
                 ProbeMode::Slow | ProbeMode::OnAlert => KERNEL_ANSWER_TTL.max(KERNEL_PROBE_STAGGER * node_count),
             };
@@ -295,7 +294,7 @@ impl FailureDetector {
                 monitor.extend_kernel_life(now + ttl);
                 monitor.unanswered_alert_at = None;
                 monitor.unanswered_kernel_probes = 0;
-                monitor.arp_confirmation.finish(request_reply.is_none());
+                monitor.arp_confirmation.finish(is_confirmed);
             }
         }
     }

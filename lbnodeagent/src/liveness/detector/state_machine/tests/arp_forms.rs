@@ -173,13 +173,12 @@ fn arp_suppression_delays_detection_only_by_round_trips() {
 }
 
 #[test]
-fn slow_arp_suppression_hides_a_death_only_until_the_next_request() {
+fn slow_arp_suppression_does_not_hide_a_death() {
     for (mode, round_trip) in MODES.into_iter().flat_map(|mode| [(mode, 12), (mode, 22)]) {
         let mut fixture = ArpFixture::new(mode, |fixture| fixture.arp_round_trip = round_trip * MS);
         fixture.stop_agent();
         fixture.answers_probes = false;
-        // The late reply counts for a second, and a target without heartbeats is checked twice per second.
-        let silent_after = fixture.run_until_silent(2_200 * MS);
+        let silent_after = fixture.run_until_silent(300 * MS);
         assert!(silent_after.is_some(), "{mode:?}, {round_trip} ms: {:?}", fixture.sent);
     }
 }
@@ -220,7 +219,7 @@ fn peer_without_agent_survives_strict_rp_filter_latency_and_two_lost_packets() {
             // A request is repeated twice before a slow reply arrives.
             let requests_per_second = if round_trip > 10 { 3 } else { 1 };
             assert!(
-                fixture.sent.len() <= 30 * requests_per_second + 10,
+                fixture.sent.len() <= 30 * requests_per_second + 20,
                 "{:?}",
                 fixture.sent
             );
