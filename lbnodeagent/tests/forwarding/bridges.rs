@@ -167,6 +167,18 @@ fn own_frame_on_a_second_bridge_is_not_forwarded_again() {
                 assert_eq!(frames, [flooded], "only the bridge's guest gets it");
             }
         }
+
+        // Conntrack would find the node's own reply to that guest invalid.
+        network.on(1, || run_nft(DROP_INVALID_RULES));
+        for family in FAMILIES {
+            let reply = ClientPacket {
+                is_reply: true,
+                kind: SYN | ACK,
+                ..tcp_syn(family, 2001).sent_by(mac_of(1), 0)
+            };
+            network.transmit(second_nic, &reply.to_frame(GUEST_MAC)).await;
+            assert_eq!(network.flush().await.len(), 1);
+        }
     });
 }
 

@@ -4,7 +4,7 @@
 use super::bridged_frames::is_bridged_frame;
 use super::delivery::forward_to_peer;
 use super::flow_state::OPEN_FLOW_MAPS;
-use super::packet::{TCP_ACK_NUMBER_OFFSET, TCP_SEQUENCE_OFFSET, is_from_internal_link, is_from_peer};
+use super::packet::{TCP_ACK_NUMBER_OFFSET, TCP_SEQUENCE_OFFSET, is_from_internal_link, is_from_peer, load_source_mac};
 use super::priority::{has_backends_flag, has_priority_bits, is_live_peer, load_hop_key, lookup_priority};
 use super::ttl::MIN_TTL;
 use super::{ChainWriter, increment};
@@ -141,6 +141,8 @@ impl ChainWriter<'_> {
             // The client's packets have crossed the bridge untracked, even if the port doesn't use DSR. The peer may
             // itself be a guest, such as a VM, behind a bridge that has no node IP.
             is_bridged_frame(), is_from_peer(), skip_conntrack();
+            // This node's own reply to a guest behind a second NIC. It was tracked when it left the node.
+            is_bridged_frame(), load_source_mac(), is_in_set(SOURCE_MACS_SET), skip_conntrack();
             is_from_internal_link(), go_to(ServeLocally);
             has_backends_flag(BackendsId::SLOT_COUNT_MASK), is_destination_on_input_link(), skip_conntrack();
         }
