@@ -118,6 +118,12 @@ impl ForeignPool {
     }
 }
 
+pub(super) fn find_pool(pools: &[ForeignPool], ip: IpAddr) -> Option<&ForeignPool> {
+    pools
+        .iter()
+        .find(|pool| pool.ranges.iter().any(|written| written.range.contains(ip)))
+}
+
 /// How the addresses of a pool reach the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum PoolMode {

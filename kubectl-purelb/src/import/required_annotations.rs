@@ -12,7 +12,7 @@ use crds::prefix::host_part;
 use crds::service::{annotation, ingress};
 use k8s_openapi::api::core::v1::Service;
 
-use super::draft::ForeignPool;
+use super::draft::{ForeignPool, find_pool};
 use crate::render::AnnotationMap;
 
 /// Removes the annotations from `converted` that only repeat what the allocator reads from the Service. `requested` are
@@ -28,20 +28,32 @@ pub(super) fn retain_required(
         converted.remove(ADDRESSES);
     }
 
-    let pool_name = compatible_annotation(service, SERVICE_GROUP).map(str::trim);
-    let pool = pools.iter().find(|pool| Some(pool.name.as_str()) == pool_name);
-    if pool.is_none_or(|pool| pool.group == pool.name) {
+    let has_static_ip = converted.contains_key(ADDRESSES)
+        || annotation(service, ADDRESSES).is_some_and(|text| !text.trim().is_empty())
+        || readable_request(service).is_some();
+    if !needs_group(service, has_static_ip, pools) {
         converted.remove(SERVICE_GROUP);
     }
 
     // The allocator reads a foreign sharing key only together with a static IP.
-    let has_static_ip = converted.contains_key(ADDRESSES)
-        || annotation(service, ADDRESSES).is_some_and(|text| !text.trim().is_empty())
-        || readable_request(service).is_some();
     converted.retain(|key, value| {
         let is_read = *key == ALLOW_SHARED_IP_NAMESPACES || (*key == ALLOW_SHARED_IP && has_static_ip);
         !is_read || compatible_annotation(service, key) != Some(value.as_str())
     });
+}
+
+/// Whether the Service names a pool whose group has another name, or has an address from a pool that it could only get
+/// by naming it. Without its group, that Service would be renumbered after a restore.
+fn needs_group(service: &Service, has_static_ip: bool, pools: &[ForeignPool]) -> bool {
+    if let Some(name) = compatible_annotation(service, SERVICE_GROUP) {
+        return pools
+            .iter()
+            .any(|pool| pool.name == name.trim() && pool.group != pool.name);
+    }
+
+    let mut current_pools = ingress(service).into_iter().filter_map(|ip| find_pool(pools, ip));
+    !has_static_ip
+        && current_pools.any(|pool| !pool.is_auto_assigned && !pool.is_disabled && pool.namespaces.is_empty())
 }
 
 /// Whether the allocator can't read the Service's request, as with kube-vip's annotation, or would replace an address

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Service;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, PoolMode, template_hint};
+use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, PoolMode, find_pool, template_hint};
 use super::input::{ExistingObjects, ImportOptions, SourceBalancer, schema_errors};
 use super::required_annotations::{compatible_annotation, displaced_address, retain_required};
 use super::shared_addresses::connected_addresses;
@@ -493,12 +493,6 @@ fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, shares_by_reque
         let names = join_all(other_namespaces, ",");
         desired.entry(annotations::ALLOW_SHARED_IP_NAMESPACES).or_insert(names);
     }
-}
-
-fn find_pool(pools: &[ForeignPool], ip: IpAddr) -> Option<&ForeignPool> {
-    pools
-        .iter()
-        .find(|pool| pool.ranges.iter().any(|written| written.range.contains(ip)))
 }
 
 /// Annotations of a Service.

@@ -36,8 +36,8 @@ fn settings_that_the_allocator_reads_are_not_copied() {
     for (annotations, spec, ips) in [
         ("", "", held),
         ("", ", externalTrafficPolicy: Local", held),
-        ("", "", &["10.0.2.7"]),
-        ("", "", &["10.0.1.8", "10.0.2.9"]),
+        ("metallb.io/loadBalancerIPs: 10.0.2.7", "", &["10.0.2.7"]),
+        ("", "", &["10.0.1.8", "fd00::9"]),
         ("", field, held),
         ("", field, &["10.0.1.11", "fd00::8"]),
         (STATIC_IP, "", held),
@@ -64,6 +64,7 @@ fn settings_that_the_allocator_needs_are_written() {
 
     for (annotations, spec, ips, expected) in [
         (KUBE_VIP_IP, "", held, pin.clone()),
+        ("", "", &["10.0.2.7"], json!({"purelb.io/service-group": "dmz"})),
         (KUBE_VIP_IP, "", &[], pin.clone()),
         (KUBE_VIP_IP, ", loadBalancerIP: 10.0.1.12", held, pin.clone()),
         ("", ", loadBalancerIP: 10.0.1.12", held, pin.clone()),
