@@ -164,6 +164,23 @@ fn blocked_edit_of_an_own_static_ip_keeps_both_families() {
 }
 
 #[test]
+fn reevaluation_into_a_full_family_releases_its_address_and_says_why() {
+    let mut cluster = new_cluster();
+    let spec = json!({"local": {
+        "v4pool": {"pool": "10.44.0.1-10.44.0.9", "subnet": "10.44.0.0/24"},
+        "v6pool": {"pool": "fd44::1-fd44::1", "subnet": "fd44::/64"},
+    }});
+    cluster.put_group("small", &spec);
+    create(&mut cluster, "first", "DUAL service-group=small");
+    create(&mut cluster, "a", "DUAL ipFamilyPolicy=PreferDualStack");
+
+    edit(&mut cluster, "a", "service-group=small re-evaluate=true");
+    let condition = condition_of(&cluster, "a");
+    assert_eq!(addresses_of(&cluster, "a"), "10.44.0.2");
+    assert!(condition.contains("exhausted"), "{condition}");
+}
+
+#[test]
 fn reverting_a_partly_applied_edit_restores_the_addresses() {
     let mut cluster = new_cluster();
     create(

@@ -41,8 +41,8 @@ pub const CONDITION_TYPE: &str = record::ALLOCATED;
 /// The condition's reason when another controller has overwritten the Service's status.
 pub(crate) const REASON_OVERWRITTEN: &str = "StatusOverwritten";
 
-/// Advice for when the Service's conditions and annotations don't identify the other controller.
-const UNKNOWN_CONTROLLER_ADVICE: &str = "Switch that controller off (K3s: --disable=servicelb)";
+/// K3s's built-in load balancer is the most common controller that leaves no mark on a Service.
+const K3S_ADVICE: &str = "K3s: --disable=servicelb";
 
 /// The status, reason and message of a Service's `Allocated` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -158,7 +158,13 @@ pub(crate) fn other_controller_advice(service: &Service) -> String {
         return class_conflict_advice(class);
     }
 
-    let advice = OtherBalancer::managing(service).map_or(UNKNOWN_CONTROLLER_ADVICE, |balancer| balancer.advice);
+    // A mark outlives its load balancer, so the writer may be another controller.
+    let advice = match OtherBalancer::managing(service) {
+        Some(OtherBalancer { name, advice, .. }) => {
+            format!("{advice}. If {name} is gone, switch off the controller that wrote the address ({K3S_ADVICE})")
+        }
+        None => format!("Switch that controller off ({K3S_ADVICE})"),
+    };
     format!("{advice}. Or create the Service again with spec.loadBalancerClass purelb.io/purelb")
 }
 
@@ -268,7 +274,7 @@ mod tests {
             service["spec"] = serde_json::json!({"type": "LoadBalancer"});
             let crds::SlimService(parsed) = serde_json::from_value(service).unwrap();
             let advice = other_controller_advice(&parsed);
-            assert!(advice.starts_with(expected), "{advice}");
+            assert!(advice.starts_with(expected) && advice.contains(K3S_ADVICE), "{advice}");
         }
     }
 

@@ -160,9 +160,11 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
             // The provider hasn't replied yet. Its reply triggers another reconciliation.
             Err(refusal @ Refusal::Awaited { .. }) => return Err(refusal),
             // With `PreferDualStack`, a missing family is tolerated as long as the other family succeeds. The
-            // Service keeps its addresses in the refused family, unless it moves to a group that lacks the family.
+            // Service keeps its addresses in the refused family, unless it moves to a group that lacks the family, or
+            // the user has asked for a re-evaluation.
             Err(refusal) if request.may_degrade && families.len() > 1 => {
-                if refusal.condition_reason() != "NoPoolOfFamily" {
+                let is_released = request.re_evaluate && pins.is_empty() && request.group_source.is_none();
+                if !is_released && refusal.condition_reason() != "NoPoolOfFamily" {
                     addresses.extend(of_family(current, family));
                 }
                 notes.shortfall = Some(refusal);
