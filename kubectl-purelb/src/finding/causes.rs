@@ -56,6 +56,10 @@ impl<'a> Diagnosis<'a> {
         let mut vips = self.managed.vips.iter();
         match self.symptom {
             _ if !finding.can_cause(self.symptom) => false,
+            // The allocator refuses a group in the wrong namespace as unusable, and this finding says how to move it.
+            Symptom::NoAddress if finding.code == "PLB305" && self.managed.has_own_obstacle() => {
+                self.managed.refusal().is_some_and(|it| it.reason == "NoUsablePool")
+            }
             // A refusal or another controller's address would remain if the rest of the cluster were healthy.
             Symptom::NoAddress => is_own || !self.managed.has_own_obstacle(),
             Symptom::NotAnnounced => is_own || vips.any(|vip| vip.is_unannounced() && self.withholds(finding, vip)),

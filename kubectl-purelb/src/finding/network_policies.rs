@@ -186,7 +186,7 @@ fn only_cluster_networks(
     })
 }
 
-/// Whether a network contains a node or a Pod, but isn't the whole Internet.
+/// Whether a network contains a node or a Pod. A network that is wider than the nodes' subnet is meant for clients too.
 fn is_cluster_network(view: &ClusterView<'_>, key: &ServiceKey, network: IpNet) -> bool {
     let nodes = view.cluster.nodes.iter();
     let endpoints = view.api_cache.endpoints(key).flat_map(|slice| &slice.endpoints);
@@ -198,8 +198,11 @@ fn is_cluster_network(view: &ClusterView<'_>, key: &ServiceKey, network: IpNet) 
     let pod_cidrs = specs.flat_map(|spec| spec.pod_cidrs.iter().flatten());
     let mut pod_networks = pod_cidrs.filter_map(|cidr| cidr.parse::<IpNet>().ok());
 
+    let is_wider = |subnet: &IpNet| network.contains(subnet) && network.prefix_len() < subnet.prefix_len();
+
     // 2000::/3 has all global IPv6 addresses.
     network.prefix_len() > 3
+        && !view.node_count_by_subnet().keys().any(is_wider)
         && (ips.any(|ip: IpAddr| network.contains(&ip))
             || pod_networks.any(|pods| pods.contains(&network) || network.contains(&pods)))
 }

@@ -58,6 +58,7 @@ fn only_policies_that_admit_no_clients_get_the_note() {
         ),
         (&["ingress: [{from: [CLUSTER, {ipBlock: {cidr: 'fd00::/64'}}]}]"], true),
         (&["ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0}}]}]"], false),
+        (&["ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8}}]}]"], false),
         (&["ingress: [{from: [{ipBlock: {cidr: nonsense}}]}]"], false),
         (&["ingress: []"], false),
         (&[strict, "ingress: [{}]"], false),
@@ -103,6 +104,7 @@ fn note_names_the_policy_and_both_remedies() {
     add_traffic(&mut cluster, "a", [30, 0, 0]);
     let explanation = explain_web(&cluster);
     assert!(explanation.contains("NetworkPolicies see the client source IP"));
+    assert!(second_line(&explanation).contains("firewall"), "{explanation}");
 
     (cluster.has_crds, cluster.groups, cluster.lbnodes) = (false, Vec::new(), Vec::new());
     cluster.services[0].status.as_mut().unwrap().conditions = None;

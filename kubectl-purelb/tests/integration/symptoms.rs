@@ -1,7 +1,7 @@
 //! A Service's symptom leads in `explain` and in the overviews, whatever else is wrong.
 
 use kube::ResourceExt;
-use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, ForeignBalancer};
+use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
 use kubectl_purelb::cluster_view::Symptom::{
     Answered, NoAddress, NoEndpoints, NoPackets, NoReply, NotAnnounced, Refused, RepliesLost, Unknown,
 };
@@ -396,4 +396,42 @@ fn versions_are_listed_from_oldest_to_newest() {
     assert!(render_table(&status::summarize_cluster(&view)).contains(in_order));
     let text = render_table(&version::collect_versions(&view));
     assert!(text.contains("0.9.0 (1 node), 0.10.0-rc.1 (1 node), 0.10.0 "), "{text}");
+}
+
+#[test]
+fn missing_strict_arp_does_not_hide_a_firewall() {
+    let mut cluster = cluster_after(&[]);
+    add_traffic(&mut cluster, "a", [30, 0, 0]);
+    let alone = first_two_lines(&cluster);
+    cluster.kube_proxy = Some(KubeProxyConfig {
+        mode: "ipvs".to_owned(),
+        strict_arp: false,
+    });
+    assert_eq!(first_two_lines(&cluster), alone);
+}
+
+#[test]
+fn idle_service_with_one_unknown_target_port_names_that_port() {
+    let mut service = json!(healthy_cluster().services[0]);
+    service["spec"]["ports"] = json!([
+        {"name": "web", "port": 80, "targetPort": 8080}, {"name": "tls", "port": 443, "targetPort": "https"},
+    ]);
+    let slice = json!({
+        "kind": "EndpointSlice", "metadata": {"name": "web-1", "labels": {"kubernetes.io/service-name": "web"}},
+        "endpoints": [{"nodeName": "a", "addresses": ["10.244.0.2"]}], "ports": [{"name": "web", "port": 8080}],
+    });
+
+    let cluster = cluster_with(&[&service.to_string(), &slice.to_string()]);
+    for cluster in [cluster.clone(), with_counters(cluster)] {
+        let lines = first_two_lines(&cluster);
+        assert!(lines.contains("targetPort \"https\""), "{lines}");
+    }
+}
+
+#[test]
+fn group_in_the_wrong_namespace_explains_an_unknown_pool() {
+    let mut cluster = cluster_after(&[|cluster| cluster.services[0].status = None]);
+    cluster.groups[0].metadata.namespace = Some("shop".into());
+    let lines = first_two_lines(&cluster);
+    assert!(lines.contains("Move it"), "{lines}");
 }

@@ -124,7 +124,17 @@ fn health_with_cause(diagnosis: &Diagnosis<'_>, cause: &Finding) -> Health {
 fn describe_cause(diagnosis: &Diagnosis<'_>, cause: &Finding) -> String {
     match diagnosis.managed.refusal() {
         // The headline has the refusal's message already.
-        Some(refusal) if diagnosis.symptom == Symptom::NoAddress => describe_fix(diagnosis, cause, refusal),
+        Some(refusal) if diagnosis.symptom == Symptom::NoAddress && matches!(cause.scope, Scope::Service(_)) => {
+            describe_fix(diagnosis, cause, refusal)
+        }
+        // The policy may well admit the failing clients, if they share the nodes' subnet.
+        _ if cause.code == finding::PLB452.name => {
+            let (_, general_step) = finding::step_for_symptom(diagnosis);
+            format!(
+                "{}: {}. If it admits your clients: {general_step}",
+                cause.code, cause.message
+            )
+        }
         _ if cause.is_split_brain() => format!("{} (split brain): {}", cause.code, cause.message),
         _ if cause.object.starts_with("Node ") || matches!(cause.code, "PLB103" | "PLB315") => {
             format!("{}: {}", cause.object, cause.message)

@@ -54,7 +54,7 @@ codes! {
          as `routes` or `interface`, may stop applying."
         "`kubectl get servicegroups -n purelb`"
         "Create the group again, or [move the Service](allocation.md#move-services-to-another-pool) to another one.";
-    PLB448 Warning [NoEndpoints] "no Pod has the targetPort"
+    PLB448 Warning [NoEndpoints, NoPackets, Answered] "no Pod has the targetPort"
         "The Pods are ready, but none has a container port with this name and protocol, so connections to the Service \
          port are refused."
         "The `PORTS` column of `kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"

@@ -47,7 +47,7 @@ codes! {
         "The agent connects to the daemon's socket on the node, and gets no answer."
         "`kubectl purelb bgp sessions` shows the error."
         "Start the daemon, or correct `lbnodeagent.routingDaemon`.";
-    PLB211 Warning [NoReply, RepliesLost, Answered] "every node answers ARP for every address"
+    PLB211 Warning [RepliesLost] "every node answers ARP for every address"
         "kube-proxy is in IPVS mode and puts all addresses on an interface of each node. Without `strictARP` every \
          node answers for them, and clients reach the wrong one."
         "`kubectl get configmap -n kube-system kube-proxy -o yaml`"
