@@ -12,7 +12,7 @@ pub(super) enum TimerKey {
     EndRepairs(ServiceKey),
     /// One of the Service's VIPs has been unannounced for long enough to report.
     ReportUnannounced(ServiceKey),
-    /// It is time to recheck a conflict with a foreign host that couldn't be resolved.
+    /// An unresolved conflict with a foreign host is due for another check.
     RecheckForeignHost(ServiceKey),
     /// The wait for the initial list of LBNodes has timed out.
     EndLBNodeWait,
@@ -40,7 +40,7 @@ pub(super) enum TimerKey {
     MarkDeadNodes,
     ReadHistory,
     WriteHistory,
-    /// It is time to write the statuses of ServiceGroups and LBNodeAgents.
+    /// The statuses of ServiceGroups and LBNodeAgents are due for an update.
     WriteStatuses,
 }
 

@@ -19,7 +19,7 @@ const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(100);
 const BEACON_WAIT: Duration = Duration::from_millis(600);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What this node has learned about its link since the last poll.
+/// The evidence about this node's link since the last poll.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkEvidence {
     /// Whether the link is known to work, because another host is reachable. This is also true if this node knows of no

@@ -43,7 +43,7 @@ const MAX_SEGMENTS_PER_POLL: usize = 128;
 const SEGMENT_COST: Duration = Duration::from_millis(5);
 const MAX_SEGMENT_CREDIT: Duration = Duration::from_mins(5);
 
-/// What the caller should send after one poll.
+/// The packets to send after one poll.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WakeWork {
     /// Whether to announce the VIP. Do this before sending segments to the clients, so that their replies reach this

@@ -47,7 +47,7 @@ pub struct IsolationTracker {
     families_with_traffic: BTreeSet<Family>,
 }
 
-/// What to do with this node's local VIPs in one IP family.
+/// The action to take on this node's local VIPs in one IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IsolationAction {
     Keep,

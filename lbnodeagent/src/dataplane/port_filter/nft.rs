@@ -74,7 +74,7 @@ const FILTER_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -160);
 /// Runs after IPVS has taken the packets that it serves. The IPVS hooks have priorities of up to 101.
 const INPUT_HOOK: ChainHook = ChainHook("filter", NF_INET_LOCAL_IN, 200);
 
-/// What happens to a TCP connection from the node itself if kube-proxy hasn't translated it.
+/// The handling of a TCP connection from the node itself if kube-proxy hasn't translated it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OwnConnections {
     Refused,

@@ -27,7 +27,7 @@ enum Stage {
     Answered(Uptime),
 }
 
-/// What the reply to an ordinary request shows.
+/// The result of a peer's reply to an ordinary ARP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestReply {
     /// The peer is alive.

@@ -99,7 +99,7 @@ pub struct FirewallReading {
     pub passed: u64,
 }
 
-/// What the probe packets show about the firewall, without taking real connections into account.
+/// The firewall's behaviour according to the probe packets alone. Real connections aren't considered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirewallVerdict {
     /// The firewall forwards packets to unknown addresses, or to a Pod.

@@ -44,7 +44,7 @@ pub(crate) struct SubnetSetup {
     pub(crate) holds_vip: bool,
 }
 
-/// What is known about a subnet in the current round, from the peers and from the kernel.
+/// The state of a subnet in the current round, from the peers and from the kernel.
 #[derive(Clone, Debug, Default)]
 #[allow(clippy::struct_excessive_bools)] // The fields are independent.
 pub(crate) struct SubnetFacts {
