@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -63,9 +63,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -113,9 +113,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -141,9 +141,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -164,9 +164,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -188,9 +188,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -243,9 +243,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -264,9 +264,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -302,9 +302,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -326,9 +326,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -350,9 +350,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -374,9 +374,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -395,9 +395,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.10.0"
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.10.0
+        helm.sh/chart: purelb-0.11.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -426,7 +426,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.10.0"
+          image: "localhost/bellwether/lbnodeagent:0.11.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -524,9 +524,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -547,9 +547,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.10.0"
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.10.0
+        helm.sh/chart: purelb-0.11.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -578,7 +578,7 @@ spec:
               app.kubernetes.io/component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.10.0"
+          image: "localhost/bellwether/allocator:0.11.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -649,9 +649,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -680,9 +680,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -702,9 +702,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -732,9 +732,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -775,9 +775,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -846,9 +846,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -889,9 +889,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -922,9 +922,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -963,9 +963,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -979,9 +979,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -995,9 +995,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -1011,9 +1011,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -1027,9 +1027,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -1044,9 +1044,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1063,9 +1063,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1082,9 +1082,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1110,9 +1110,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1138,9 +1138,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1162,9 +1162,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1189,9 +1189,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1219,9 +1219,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1241,7 +1241,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: test
-      image: "localhost/bellwether/allocator:0.10.0"
+      image: "localhost/bellwether/allocator:0.11.0"
       imagePullPolicy: IfNotPresent
       args: ["reach-service","--service","purelb-test"]
       env:
@@ -1273,9 +1273,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1291,9 +1291,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.10.0"
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.10.0
+        helm.sh/chart: purelb-0.11.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
@@ -1309,7 +1309,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: crds
-          image: "localhost/bellwether/allocator:0.10.0"
+          image: "localhost/bellwether/allocator:0.11.0"
           imagePullPolicy: IfNotPresent
           args: ["upgrade-crds"]
           env:

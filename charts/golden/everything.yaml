@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -64,9 +64,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
   annotations:
@@ -93,9 +93,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     grafana_dashboard: "1"
 data:
   purelb.json: |
@@ -1345,9 +1345,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -1395,9 +1395,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -1423,9 +1423,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1446,9 +1446,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1470,9 +1470,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -1525,9 +1525,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -1546,9 +1546,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -1584,9 +1584,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1608,9 +1608,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1632,9 +1632,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1656,9 +1656,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1682,9 +1682,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1708,9 +1708,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1729,16 +1729,16 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.10.0"
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.10.0
+        helm.sh/chart: purelb-0.11.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
         prometheus.io/port: '7473'
         prometheus.io/scrape: 'true'
         # Agents read the key from their environment, so a new key needs new Pods.
-        checksum/memberlist: 1a495b2d7a55512ecc4d82972d416b1d8d3ca0c6bcfa361258b265433da650a6
+        checksum/memberlist: dc2c1636e4c96dd6116cb26dc5ce7001cc1f0e0eb2be798e9f5a32de1e731477
     spec:
       serviceAccountName: lbnodeagent
       imagePullSecrets:
@@ -1864,9 +1864,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1887,9 +1887,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.10.0"
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.10.0
+        helm.sh/chart: purelb-0.11.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -1998,9 +1998,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -2029,9 +2029,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -2054,9 +2054,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -2079,9 +2079,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -2106,9 +2106,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -2134,9 +2134,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -2156,9 +2156,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -2178,9 +2178,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   local:
     v4pool:
@@ -2198,9 +2198,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: allocator
     app.kubernetes.io/component: allocator
     release: prometheus
@@ -2224,9 +2224,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
     release: prometheus
@@ -2259,9 +2259,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2302,9 +2302,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2373,9 +2373,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2416,9 +2416,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2449,9 +2449,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2490,9 +2490,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -2506,9 +2506,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -2522,9 +2522,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -2538,9 +2538,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -2554,9 +2554,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -2571,9 +2571,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2590,9 +2590,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2609,9 +2609,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2637,9 +2637,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2665,9 +2665,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2689,9 +2689,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2716,9 +2716,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2748,9 +2748,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2807,9 +2807,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.10.0
+    helm.sh/chart: purelb-0.11.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2825,9 +2825,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.10.0"
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.10.0
+        helm.sh/chart: purelb-0.11.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
