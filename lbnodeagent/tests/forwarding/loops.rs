@@ -152,6 +152,36 @@ fn reset_of_a_contested_flow_does_not_multiply() {
     });
 }
 
+/// A search that finds nothing ends at the remembered peer. If that peer has just searched for the same flow, it takes
+/// the packet for a reply and resumes its own search.
+#[test]
+fn packet_between_receivers_that_remember_each_other_ends() {
+    in_namespace(async || {
+        let mut network = network_with_connections(&NODES, &[1]).await;
+        network.pod_sequence = None;
+        network.on(4, || write_table(&table_of_node(4, &NODES, &[1])));
+        for node in NODES {
+            network.on(node, disable_budget);
+        }
+
+        for family in FAMILIES {
+            let segment = open_segment(family);
+            assert_eq!(network.send(1, segment).await.deliveries, [(4, 0)]);
+            assert_eq!(network.count_receivers(segment), 1);
+
+            // The client reuses its port through node 4, and then acknowledges a SYN-ACK that no Pod has sent.
+            network.send(4, ClientPacket { kind: RST, ..segment }).await;
+            assert_eq!(network.send(4, tcp_syn(family, 1000)).await.deliveries, [(1, 0)]);
+            let journey = network.send(4, segment).await;
+            assert!(
+                (100..250).contains(&journey.frames) && journey.deliveries.is_empty(),
+                "{journey:?}"
+            );
+            assert_eq!(network.count_receivers(segment), 2);
+        }
+    });
+}
+
 /// Sends a packet, and returns the TTL of the frame that a peer gets, if any.
 async fn forwarded_ttl(node: &TestNode, packet: ClientPacket, peer: u8) -> Option<u8> {
     node.send(packet).await;

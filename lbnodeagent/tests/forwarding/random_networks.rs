@@ -334,13 +334,21 @@ async fn open_flows(network: &mut TestNetwork, setup: &NetworkSetup, flows: &[Fl
 }
 
 /// The rules that hold in every network.
-fn find_violation(setup: &NetworkSetup, journey: &Journey) -> Option<&'static str> {
+fn find_violation(
+    network: &TestNetwork,
+    setup: &NetworkSetup,
+    packet: ClientPacket,
+    journey: &Journey,
+) -> Option<&'static str> {
     let pods: BTreeSet<u8> = journey.deliveries.iter().map(|(node, _)| *node).collect();
     let is_leak = |(node, dscp): &(u8, u8)| SIGNALS.contains(dscp) && setup.has_table(*node);
 
+    // Two receivers can pass a packet that no node tracks back and forth, until its TTL runs out.
+    let may_circle = || journey.deliveries.is_empty() && network.count_receivers(packet) > 1;
+
     if journey.frames > MAX_FRAMES && !setup.multiplies_frames() {
         Some("a loop or a storm")
-    } else if journey.frames > MAX_HEALTHY_FRAMES && setup.is_healthy() {
+    } else if journey.frames > MAX_HEALTHY_FRAMES && setup.is_healthy() && !may_circle() {
         Some("too many frames")
     } else if pods.len() < journey.deliveries.len() && setup.is_working() {
         Some("a duplicate")
@@ -399,7 +407,7 @@ async fn check_flow(network: &TestNetwork, setup: &NetworkSetup, client: u16, fl
         let context = || format!("{journey:?} of packet {index}\nin {flow:?}\non {setup:?}");
 
         most_frames = most_frames.max(journey.frames);
-        if let Some(violation) = find_violation(setup, &journey) {
+        if let Some(violation) = find_violation(network, setup, packet, &journey) {
             panic!("{violation}: {}", context());
         }
         if setup.multiplies_frames() {

@@ -162,6 +162,18 @@ impl TestNetwork {
         self.on(node, || run_ip_batch(&commands));
     }
 
+    /// Counts the nodes that have recorded a peer for the packet's flow.
+    pub(super) fn count_receivers(&self, packet: ClientPacket) -> usize {
+        let family = if packet.family == Family::V4 { "ip" } else { "ip6" };
+        let has_flow = |node: &u8| {
+            ["flows", "closing"].into_iter().any(|map| {
+                let flows = self.on(*node, || run_nft(&format!("list map {family} purelb-flows {map}")));
+                flows.contains(&format!(" . {} . ", packet.port))
+            })
+        };
+        NODES.into_iter().filter(has_flow).count()
+    }
+
     /// Delivers a client's packet to a node, and passes frames on until none is left.
     pub(super) async fn send(&self, node: u8, packet: ClientPacket) -> Journey {
         self.send_to_mac(node, mac_of(node), packet).await
