@@ -174,7 +174,7 @@ fn packet_between_receivers_that_remember_each_other_ends() {
             assert_eq!(network.send(4, tcp_syn(family, 1000)).await.deliveries, [(1, 0)]);
             let journey = network.send(4, segment).await;
             assert!(
-                (100..250).contains(&journey.frames) && journey.deliveries.is_empty(),
+                (100..MAX_RECEIVER_LOOP_FRAMES).contains(&journey.frames) && journey.deliveries.is_empty(),
                 "{journey:?}"
             );
             assert_eq!(network.count_receivers(segment), 2);

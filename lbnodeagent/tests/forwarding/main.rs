@@ -57,7 +57,7 @@ use lbnodeagent::dataplane::owned_table::OwnedTable;
 use lbnodeagent::vips::neighbor::NeighborAnnouncer;
 use lbnodeagent::vips::neighbor::frame::Mac;
 use test_host::{ROUTER, addresses_of, has_bridge_netfilter, mac_of, mac_text, neighbor_commands, run_ip_batch};
-use test_network::{DscpRewrite, Journey, MAX_FRAMES, NODES, SwitchMode, TestNetwork};
+use test_network::{DscpRewrite, Journey, MAX_FRAMES, MAX_RECEIVER_LOOP_FRAMES, NODES, SwitchMode, TestNetwork};
 use test_node::{TestNode, is_reset, summarize_frame};
 
 const MINUTE: Duration = Duration::from_mins(1);

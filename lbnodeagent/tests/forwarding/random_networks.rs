@@ -342,13 +342,15 @@ fn find_violation(
 ) -> Option<&'static str> {
     let pods: BTreeSet<u8> = journey.deliveries.iter().map(|(node, _)| *node).collect();
     let is_leak = |(node, dscp): &(u8, u8)| SIGNALS.contains(dscp) && setup.has_table(*node);
-
-    // Two receivers can pass a packet that no node tracks back and forth, until its TTL runs out.
-    let may_circle = || journey.deliveries.is_empty() && network.count_receivers(packet) > 1;
+    let is_receiver_loop = || {
+        journey.frames < MAX_RECEIVER_LOOP_FRAMES
+            && journey.deliveries.is_empty()
+            && network.count_receivers(packet) > 1
+    };
 
     if journey.frames > MAX_FRAMES && !setup.multiplies_frames() {
         Some("a loop or a storm")
-    } else if journey.frames > MAX_HEALTHY_FRAMES && setup.is_healthy() && !may_circle() {
+    } else if journey.frames > MAX_HEALTHY_FRAMES && setup.is_healthy() && !is_receiver_loop() {
         Some("too many frames")
     } else if pods.len() < journey.deliveries.len() && setup.is_working() {
         Some("a duplicate")
@@ -363,11 +365,7 @@ fn find_violation(
 /// if the flow has become busy, because its packet keeps coming back.
 fn exceeds_budget(network: &TestNetwork, setup: &NetworkSetup, journey: &Journey, sent: SentPacket) -> bool {
     let SentPacket { packet, elapsed } = sent;
-    let is_busy = |node| {
-        let family = if packet.family == Family::V4 { "ip" } else { "ip6" };
-        let flows = network.on(node, || run_nft(&format!("list set {family} purelb-flows busy-flows")));
-        flows.contains(&format!(" . {} . ", packet.port))
-    };
+    let is_busy = |node| network.has_flow(node, "set", "busy-flows", packet);
     journey.queries.iter().any(|(&(node, peer), &count)| {
         // Packets that the kernel routes are no messages.
         let is_sent_by_rules = NODES.contains(&node) && setup.has_table(node) && peer != ROUTER;

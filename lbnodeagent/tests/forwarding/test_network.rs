@@ -9,6 +9,8 @@ use super::*;
 
 pub(super) const NODES: [u8; 4] = [1, 2, 3, 4];
 pub(super) const MAX_FRAMES: usize = 1_000;
+/// The limit for a packet that no node tracks, and that two receivers pass back and forth until its TTL runs out.
+pub(super) const MAX_RECEIVER_LOOP_FRAMES: usize = 250;
 
 /// Frames that the switch passes on between two reads of its socket, so that their replies fit into it.
 const FRAMES_PER_BATCH: usize = 8;
@@ -162,16 +164,21 @@ impl TestNetwork {
         self.on(node, || run_ip_batch(&commands));
     }
 
+    /// Whether a node has the packet's flow in a set or map. `kind` is `set` or `map`.
+    pub(super) fn has_flow(&self, node: u8, kind: &str, name: &str, packet: ClientPacket) -> bool {
+        let family = if packet.family == Family::V4 { "ip" } else { "ip6" };
+        let flows = self.on(node, || run_nft(&format!("list {kind} {family} purelb-flows {name}")));
+        flows.contains(&format!(" . {} . ", packet.port))
+    }
+
     /// Counts the nodes that have recorded a peer for the packet's flow.
     pub(super) fn count_receivers(&self, packet: ClientPacket) -> usize {
-        let family = if packet.family == Family::V4 { "ip" } else { "ip6" };
-        let has_flow = |node: &u8| {
-            ["flows", "closing"].into_iter().any(|map| {
-                let flows = self.on(*node, || run_nft(&format!("list map {family} purelb-flows {map}")));
-                flows.contains(&format!(" . {} . ", packet.port))
-            })
+        let is_receiver = |node: &u8| {
+            ["flows", "closing"]
+                .iter()
+                .any(|map| self.has_flow(*node, "map", map, packet))
         };
-        NODES.into_iter().filter(has_flow).count()
+        NODES.into_iter().filter(is_receiver).count()
     }
 
     /// Delivers a client's packet to a node, and passes frames on until none is left.
