@@ -97,7 +97,7 @@ fn node_with_the_vip_is_not_foreign() {
 }
 
 #[test]
-fn former_owner_does_not_hide_a_foreign_host() {
+fn former_owner_hides_neither_a_foreign_host_nor_a_removed_node() {
     in_namespace(async || {
         create_veth_pair();
         let hosts = NeighborHost::new();
@@ -114,13 +114,16 @@ fn former_owner_does_not_hide_a_foreign_host() {
         hosts.ip("address add 10.31.188.64/16 dev far0");
         let vip = addr(VIPS[0]);
 
-        for (peer, foreign) in [(lower, higher), (higher, lower)] {
-            let probe = ConflictProbeParams {
-                peer_macs: BTreeSet::from([peer]),
-                ..conflict_probe(&link, &[vip], &[])
-            };
-            let taken = find_foreign_hosts(&announcer, &probe).await.unwrap();
-            assert_eq!(taken, BTreeMap::from([(vip, foreign)]));
+        for (owner, other) in [(lower, higher), (higher, lower)] {
+            for peer_macs in [[owner].into(), [owner, other].into()] {
+                let probe = ConflictProbeParams {
+                    peer_macs,
+                    agent_macs: [owner].into(),
+                    ..conflict_probe(&link, &[vip], &[])
+                };
+                let taken = find_foreign_hosts(&announcer, &probe).await.unwrap();
+                assert_eq!(taken, BTreeMap::from([(vip, other)]), "{:?}", probe.peer_macs);
+            }
         }
     });
 }

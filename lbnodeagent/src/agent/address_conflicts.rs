@@ -25,7 +25,7 @@ use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use super::full_sync_result::FullSyncResult;
 use crate::liveness::members::Member;
-use crate::vips::conflict_probe::AnsweringHost;
+use crate::vips::conflict_probe::{AnsweringHost, ConflictProbeParams};
 use crate::vips::neighbor::frame::Mac;
 use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
 use crate::vips::reannounce::AnnouncedVips;
@@ -128,6 +128,13 @@ impl KnownNodes {
             nodes.macs.extend(macs.map(|mac| (*mac, HostKind::Agent)));
         }
         nodes
+    }
+
+    /// Tells the probe which hosts are nodes, so that an agent's reply or probe can't hide a conflict.
+    fn add_macs_to(&self, probe: &mut ConflictProbeParams) {
+        let agents = self.macs.iter().filter(|(_, kind)| **kind == HostKind::Agent);
+        probe.agent_macs = agents.map(|(mac, _)| *mac).collect();
+        probe.peer_macs.extend(&probe.agent_macs);
     }
 
     /// Classifies the host that answered for `ip`. A MAC address that a node has gossiped is enough to identify that
@@ -371,6 +378,7 @@ impl ConflictTracker {
 
         let mut probe = last_sync.conflict_probe(&due);
         probe.claims = claims;
+        nodes.add_macs_to(&mut probe);
 
         let peers = last_sync
             .nodes
@@ -467,6 +475,26 @@ mod tests {
             let host = AnsweringHost { mac, node_address };
             assert_eq!(nodes.identify(ip, &host), expected, "{ip} {host:?}");
         }
+    }
+
+    #[test]
+    fn probe_knows_a_starting_member_as_an_agent() {
+        let (mut ctx, removed_mac) = (Context::for_test(), [7; 6]);
+        let meta = NodeMeta {
+            unnumbered_macs: [OTHER_MAC].into(),
+            ..NodeMeta::default()
+        };
+        ctx.peer_view.live_members = [Member::for_test("b", "10.0.0.2", meta).into_entry()].into();
+        let mut nodes = KnownNodes::new(&ctx, None);
+        nodes.macs.insert(removed_mac, HostKind::AgentlessNode);
+
+        let mut probe = ConflictProbeParams {
+            peer_macs: [removed_mac].into(),
+            ..ConflictProbeParams::default()
+        };
+        nodes.add_macs_to(&mut probe);
+        assert_eq!(probe.agent_macs, [OTHER_MAC].into());
+        assert_eq!(probe.peer_macs, [OTHER_MAC, removed_mac].into());
     }
 
     const ADDRESS: LinkAddress = (2, IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9)));

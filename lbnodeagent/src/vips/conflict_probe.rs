@@ -51,6 +51,8 @@ pub struct ConflictProbeParams {
     /// The MAC addresses of other nodes. Their replies only count if no other host replies, and they aren't probed for
     /// `node_addresses`.
     pub peer_macs: BTreeSet<Mac>,
+    /// Those of `peer_macs` whose nodes run an agent. Their replies aren't conflicts, so any other reply is preferred.
+    pub agent_macs: BTreeSet<Mac>,
     /// The IPs of the other nodes. A host that answers for one of them is identified as that node.
     pub node_addresses: BTreeSet<IpAddr>,
     /// This node's own IPs with their links and prefix lengths. They are the senders of requests for `node_addresses`.
@@ -184,7 +186,8 @@ async fn probe_targets(
     }
 
     let answers = probe.targets.iter().filter_map(|target| {
-        let host = collector.hosts_with(target.ip).max_by_key(|mac| !is_peer(mac))?;
+        let hosts = collector.hosts_with(target.ip);
+        let host = hosts.max_by_key(|mac| (!is_peer(mac), !probe.agent_macs.contains(mac)))?;
         Some((target.ip, host))
     });
     answers.collect()
