@@ -10,8 +10,8 @@ use e2e::{
 use serde_json::json;
 
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, Prometheus, annotate_service, apply_with_retries, exclude_node, include_node,
-    local_group, merge_patch, options_with_nodes,
+    KubectlQuery, LONG_TIMEOUT, Prometheus, annotate_service, apply_with_retries, close_ports, exclude_node,
+    include_node, local_group, merge_patch, options_with_nodes,
 };
 
 const VIP: &str = "10.31.200.7";
@@ -33,15 +33,6 @@ async fn add_healthy_service(lab: &Lab, prometheus: &Prometheus<'_>) -> Result<(
 
     prometheus.wait_for_series("purelb_lbnodeagent_announced").await?;
     prometheus.wait_for_no_alerts().await
-}
-
-/// Drops the incoming TCP and UDP packets for these ports on a node.
-async fn close_ports(lab: &Lab, node: &str, ports: &str) -> Result<()> {
-    let table = format!(
-        "table inet closed {{ chain incoming {{ type filter hook input priority -300; \
-         meta l4proto {{ tcp, udp }} th dport {{ {ports} }} drop; }}; }}"
-    );
-    lab.exec(node, ["nft", &table]).await.map(drop)
 }
 
 /// Starts `lbnodeagent api-address` on a node that receives neither messages nor ARP of another holder.

@@ -25,7 +25,7 @@ pub(crate) use manifests::{
     shared_dns_services, web_pod_on_w12,
 };
 pub(crate) use network::{
-    awaits_next_agent, check_holders_stay, get_ok, http_url, mac_address, open_sessions, wait_for_http,
+    awaits_next_agent, check_holders_stay, close_ports, get_ok, http_url, mac_address, open_sessions, wait_for_http,
     wait_for_next_hop_count, wait_for_next_hops, wait_for_sole_holder,
 };
 pub(crate) use prometheus::Prometheus;

@@ -14,8 +14,9 @@ use e2e::{
 
 use crate::conflicts;
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_INTERVAL, WAIT_TIMEOUT, check_owner_stays, dedicated_one_node,
-    get_field, local_group, mac_address, options_with_nodes, wait_for_first_ingress, wait_for_http, wait_for_takeover,
+    KubectlQuery, LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_INTERVAL, WAIT_TIMEOUT, check_owner_stays, close_ports,
+    dedicated_one_node, get_field, local_group, mac_address, options_with_nodes, wait_for_first_ingress, wait_for_http,
+    wait_for_takeover,
 };
 
 /// Gossip and heartbeats. ARP probes of the peers' kernels are blocked with them.
@@ -371,6 +372,34 @@ fn isolated_owner_withdraws_and_returns() -> Result<()> {
         wait_until("w11 lets go", Duration::from_mins(1), withdrawn).await?;
         heal_partition(&lab, &["w11"]).await?;
         fixture.wait_for_owner("w11").await
+    })
+}
+
+/// Both nodes keep probing for the VIP, and neither may mistake the other's probe for a reply.
+#[test]
+fn one_of_two_isolated_nodes_keeps_the_vip() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let fixture = FailoverFixture::start(&lab).await?;
+        for node in ["w11", "w12"] {
+            close_ports(&lab, node, "7934, 7935").await?;
+        }
+        lab.unplug("m").await?;
+
+        let is_isolated = async |node: &str| {
+            let log = fixture.agent(node)?.log();
+            ensure!(log.contains("no contact to the API server and other nodes"));
+            Ok(())
+        };
+        for node in ["w11", "w12"] {
+            wait_until("the node is isolated", 2 * LONG_TIMEOUT, || is_isolated(node)).await?;
+        }
+
+        let has_one_holder = async || {
+            let on_w11 = fixture.check_has_vip("w11", true).await.is_ok();
+            fixture.check_has_vip("w12", !on_w11).await
+        };
+        let outlasts_three_probes = || assert_stays("one holder", Duration::from_secs(18), has_one_holder);
+        wait_until("the nodes settle", Duration::from_mins(1), outlasts_three_probes).await
     })
 }
 
