@@ -169,6 +169,18 @@ pub fn parse_address_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     }
 }
 
+/// Whether a frame that [`parse_address_claim`] accepts is an ARP probe or a solicitation for duplicate address
+/// detection. The sender of such a frame is only asking for the address.
+pub fn is_conflict_probe(frame: &[u8]) -> bool {
+    match frame.split_first_chunk::<14>() {
+        // The sender IP is 0.0.0.0.
+        Some(([.., 0x08, 0x06], arp)) => arp.get(14..18) == Some(&[0; 4]),
+        // The message is a neighbour solicitation.
+        Some((_, ipv6)) => ipv6.get(40) == Some(&135),
+        None => false,
+    }
+}
+
 fn parse_arp_claim(packet: &[u8]) -> Option<(IpAddr, Mac)> {
     let ([0, 1, 0x08, 0, 6, 4, 0, operation], rest) = packet.split_first_chunk::<8>()? else {
         return None;

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-use decisions::placement::neighbor::frame::{DUMMY_ADDRESS, Mac, parse_address_claim};
+use decisions::placement::neighbor::frame::{DUMMY_ADDRESS, Mac, is_conflict_probe, parse_address_claim};
 use nix::sys::socket::{LinkAddr, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::io::Interest;
@@ -190,16 +190,16 @@ impl ClaimListener {
         claims.map(|(link, (ip, mac))| (link, ip, mac))
     }
 
-    /// Like [`Self::read_claims`], but skips the probes that come from `probers`.
+    /// Like [`Self::read_claims`], but skips conflict probes from `senders`.
     pub(crate) fn read_claims_except_probes(
         &self,
         max_frames: usize,
-        probers: &BTreeSet<Mac>,
+        senders: &BTreeSet<Mac>,
     ) -> impl Iterator<Item = (u32, IpAddr, Mac)> {
-        let claims = self.read_frames(max_frames, |frame| Some((parse_address_claim(frame)?, is_probe(frame))));
-        claims
-            .filter(|(_, ((_, mac), is_probe))| !(*is_probe && probers.contains(mac)))
-            .map(|(link, ((ip, mac), _))| (link, ip, mac))
+        let claims = self.read_frames(max_frames, |frame| {
+            parse_address_claim(frame).filter(|(_, mac)| !(is_conflict_probe(frame) && senders.contains(mac)))
+        });
+        claims.map(|(link, (ip, mac))| (link, ip, mac))
     }
 
     /// Like [`Self::read_claims`], but also reports which ARP replies answer an ordinary request.
@@ -223,23 +223,14 @@ impl ClaimListener {
         self.read_frames(MAX_SENDER_FRAMES, |frame| frame.get(6..12)?.try_into().ok())
     }
 
-    fn read_frames<T>(&self, max_frames: usize, parse: fn(&[u8]) -> Option<T>) -> impl Iterator<Item = (u32, T)> {
+    fn read_frames<T>(&self, max_frames: usize, parse: impl Fn(&[u8]) -> Option<T>) -> impl Iterator<Item = (u32, T)> {
         let frames = std::iter::from_fn(move || {
             let mut buffer = [0; 128];
             let (length, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut buffer).ok()?;
             let link = from.and_then(|from| u32::try_from(from.ifindex()).ok());
-            Some(link.zip(buffer.get(..length).and_then(parse)))
+            Some(link.zip(buffer.get(..length).and_then(&parse)))
         });
         frames.take(max_frames).flatten()
-    }
-}
-
-/// Whether a claim is a probe: an ARP packet without a sender IP, or a neighbour solicitation.
-fn is_probe(frame: &[u8]) -> bool {
-    if frame.get(12..14) == Some(&ETHERTYPE_ARP.to_be_bytes()) {
-        frame.get(14 + 14..14 + 18) == Some(&[0; 4])
-    } else {
-        frame.get(14 + 40) == Some(&135)
     }
 }
 

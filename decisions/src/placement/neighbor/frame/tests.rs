@@ -148,3 +148,17 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn probes_are_told_apart_from_announcements() {
+    let (mac, v4, v6) = (
+        [2; 6],
+        Ipv4Addr::new(192, 0, 2, 9),
+        Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 9),
+    );
+    assert!(is_conflict_probe(&arp_probe(mac, v4, None)));
+    assert!(is_conflict_probe(&dad_solicitation(mac, v6, None)));
+    assert!(!is_conflict_probe(&gratuitous_arp_request(mac, v4)));
+    assert!(!is_conflict_probe(&gratuitous_arp_reply(mac, v4)));
+    assert!(!is_conflict_probe(&unsolicited_na(mac, v6, false)));
+}
