@@ -13,7 +13,7 @@ use crate::product_launcher::NAMESPACE;
 /// The `ServiceAccounts` of the product: its two workloads, and the chart's hooks.
 const SERVICE_ACCOUNTS: [&str; 4] = ["allocator", "lbnodeagent", "purelb-crds", "purelb-test"];
 
-/// The EndpointSlice of the API server, the agents' DaemonSet, and Calico's.
+/// The API server's EndpointSlice, the agents' DaemonSet, and Calico's DaemonSet.
 const FIXED_OBJECT_NAMES: [&str; 3] = ["kubernetes", "lbnodeagent", "calico-node"];
 
 /// One kind of request that a `ServiceAccount` of the product made.

@@ -130,8 +130,8 @@ impl KnownNodes {
         nodes
     }
 
-    /// Tells the probe which hosts are nodes, so that an agent's reply or probe can't hide a conflict.
-    fn add_macs_to(&self, probe: &mut ConflictProbeParams) {
+    /// Adds the agents' MAC addresses to `probe`, so that an agent's packets can't hide a conflict.
+    fn add_agent_macs(&self, probe: &mut ConflictProbeParams) {
         let agents = self.macs.iter().filter(|(_, kind)| **kind == HostKind::Agent);
         probe.agent_macs = agents.map(|(mac, _)| *mac).collect();
         probe.peer_macs.extend(&probe.agent_macs);
@@ -378,7 +378,7 @@ impl ConflictTracker {
 
         let mut probe = last_sync.conflict_probe(&due);
         probe.claims = claims;
-        nodes.add_macs_to(&mut probe);
+        nodes.add_agent_macs(&mut probe);
 
         let peers = last_sync
             .nodes
@@ -492,7 +492,7 @@ mod tests {
             peer_macs: [removed_mac].into(),
             ..ConflictProbeParams::default()
         };
-        nodes.add_macs_to(&mut probe);
+        nodes.add_agent_macs(&mut probe);
         assert_eq!(probe.agent_macs, [OTHER_MAC].into());
         assert_eq!(probe.peer_macs, [OTHER_MAC, removed_mac].into());
     }

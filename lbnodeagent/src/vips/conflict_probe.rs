@@ -51,7 +51,8 @@ pub struct ConflictProbeParams {
     /// The MAC addresses of other nodes. Their replies only count if no other host replies, and they aren't probed for
     /// `node_addresses`.
     pub peer_macs: BTreeSet<Mac>,
-    /// Those of `peer_macs` whose nodes run an agent. Their replies aren't conflicts, so any other reply is preferred.
+    /// The MAC addresses of nodes that run an agent, a subset of `peer_macs`. An agent's reply isn't a conflict, so it
+    /// is only reported if no other host replies.
     pub agent_macs: BTreeSet<Mac>,
     /// The IPs of the other nodes. A host that answers for one of them is identified as that node.
     pub node_addresses: BTreeSet<IpAddr>,
@@ -186,6 +187,7 @@ async fn probe_targets(
     }
 
     let answers = probe.targets.iter().filter_map(|target| {
+        // Report a foreign host first, then a node without an agent, and an agent last.
         let hosts = collector.hosts_with(target.ip);
         let host = hosts.max_by_key(|mac| (!is_peer(mac), !probe.agent_macs.contains(mac)))?;
         Some((target.ip, host))
@@ -223,8 +225,8 @@ struct ClaimCollector {
     relevant_ips: BTreeSet<IpAddr>,
     links: BTreeSet<u32>,
     local_macs: BTreeSet<Mac>,
-    /// A peer probes this node's VIPs to check that the node is alive. Those probes aren't claims, and would hide
-    /// another node's reply.
+    /// Probes from these MAC addresses are ignored. Peers probe this node's VIPs to check that it is alive, which
+    /// doesn't mean that they use the VIPs.
     peer_macs: BTreeSet<Mac>,
 }
 
