@@ -46,6 +46,7 @@ test:
   rules:
     - if: $CI_PIPELINE_SOURCE == "merge_request_event"
     - if: $CI_COMMIT_BRANCH == $CI_DEFAULT_BRANCH
+    - if: $CI_COMMIT_TAG =~ /^v[0-9]/
   cache:
     # The names of these jobs contain slashes, which a key must not.
     - key:
@@ -70,6 +71,7 @@ rights:
   rules:
     - if: $CI_PIPELINE_SOURCE == "merge_request_event"
     - if: $CI_COMMIT_BRANCH == $CI_DEFAULT_BRANCH
+    - if: $CI_COMMIT_TAG =~ /^v[0-9]/
   cache: [*rust-cache]
   script:
     - make rights
@@ -78,7 +80,7 @@ rights:
 platforms:
   timeout: 4h
   interruptible: false
-  # 0.1 is built from its commit, to test the upgrade.
+  # Releases are built from their commits, to test upgrades.
   variables: {GIT_DEPTH: 0}
   rules:
     - if: $CI_PIPELINE_SOURCE == "schedule"
@@ -114,13 +116,12 @@ release-test:
     - if: $CI_COMMIT_TAG =~ /^v[0-9]/
   script:
     - make ci-go cgroups
-    - make test
     - make release-test
 
 # Publishes a tag like v1.2.3: images and chart in the project's container registry, the plugin and install.yaml in its package registry. It
 # is unsigned. docs/releases.md shows how to sign the published digests.
 publish:
-  needs: [release-test]
+  needs: [test, rights, release-test]
   interruptible: false
   timeout: 3h
   rules:

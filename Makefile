@@ -12,8 +12,8 @@ cluster := $(compile) curl iproute2 iptables mount nftables procps util-linux
 demo := $(cluster) bird2 frr
 unit := $(images) conntrack curl debian-archive-keyring git iproute2 iptables mount nftables openssl procps util-linux
 vm := $(cluster) bird2 busybox-static conntrack containernetworking-plugins frr ipset iputils-arping kmod qemu-system-x86 tcpdump
-quick := $(demo) conntrack git shellcheck
-smoke := $(quick) $(unit) apt dpkg gobgpd iputils-arping iputils-ping tcpdump
+quick := $(demo) $(unit) shellcheck
+smoke := $(quick) apt dpkg gobgpd iputils-arping iputils-ping tcpdump
 test := $(smoke) $(vm) avahi-daemon chromium containerd ngtcp2-client ngtcp2-server python3-pip runc
 load := $(cluster) conntrack nginx wrk
 conformance := $(cluster) bird2 containerd containernetworking-plugins jq netcat-openbsd runc wget
@@ -28,8 +28,8 @@ old-kernel = $(images) busybox-static kmod qemu-system-$(if $(IS_AMD64),x86,arm)
 PACKAGES := $(test)
 
 # Check that this machine can run the requested targets before spending minutes on compiling.
-LAB_TARGETS := demo lab test test-all quick-tests quick-labs smoke smoke-tests smoke-labs slow-tests unit e2e versions conformance calico \
-  cilium flannel vm kubeadm firewalls without-dup platforms stored-data bench% soak% %-test
+LAB_TARGETS := demo lab test test-all tests quick-labs smoke smoke-labs slow-tests unit e2e versions conformance calico \
+  cilium flannel gateways vm kubeadm firewalls without-dup platforms stored-data bench% soak% %-test
 ifneq ($(filter $(LAB_TARGETS),$(MAKECMDGOALS)),)
 obstacle := $(shell "$(dir $(lastword $(MAKEFILE_LIST))).ci/lab-obstacle" $(MAKECMDGOALS))
 else ifneq ($(filter check,$(MAKECMDGOALS)),)
@@ -64,7 +64,7 @@ endif
 
 # The demo, `make test` and `make smoke` accept any Kubernetes version that is available prebuilt
 # (e2e/kubernetes/build). All other targets need the newest version.
-ifeq ($(filter demo% lab test quick% smoke% prepare%,$(MAKECMDGOALS)),)
+ifeq ($(filter demo% lab test quick-labs smoke% prepare%,$(MAKECMDGOALS)),)
 export KUBERNETES ?= newest
 endif
 
@@ -89,32 +89,24 @@ image_programs = $${PURELB_BIN_DIR:-$$(images/compile "$$(uname -m)-unknown-linu
 # the dependencies with different features.
 lint_wrapper := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.cargo/lint"
 cargo_test := $(lint_wrapper) cargo test --locked --workspace
-only_packages = --config 'target."cfg(all())".runner = ["$(CURDIR)/.ci/only-packages", "$(1)"]'
 
 # The simulations and the controller tests generate scenarios from random seeds, and by default run only 20% of them.
 # This setting runs all of them and prints the counts.
 all_seeds := SIMULATION_PERCENT=100
 
-# `test_names` lists the test programs whose path matches a pattern, so new test files are found automatically.
-TEST_ROOTS := $(filter-out e2e/% %/simulation.rs,$(wildcard */tests/*.rs */tests/*/main.rs))
-test_names = $(notdir $(basename $(patsubst %/main.rs,%,$(filter $(1),$(TEST_ROOTS)))))
+# Every test program that needs no cluster. `make run-NAME` runs one. Test files are found by their paths, so a new one
+# needs no entry.
+test_names = $(notdir $(basename $(patsubst %/main.rs,%,$(wildcard $(1:%=%/tests/*.rs) $(1:%=%/tests/*/main.rs)))))
+TEST_FILES := $(call test_names,$(filter-out e2e,$(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml */*/Cargo.toml))))
+TESTS := doc libraries chart dsr-without-dup $(TEST_FILES)
+# The tests of the agent's crates use the real kernel, and have deadlines.
+KERNEL_TESTS := dsr-without-dup $(call test_names,lbnodeagent/*)
 
-# The test programs that `make unit` runs. The demo is included because it also contains tests.
-UNITS := --lib --bin demo $(addprefix --test ,$(call test_names,%))
+# `make test` leaves these programs to `make smoke`, because they are the slowest.
+SLOW_TESTS := chart dsr-without-dup limits simulation
 
-# These lists divide the test programs between `make test` (KERNEL_TESTS, QUICK_TESTS) and `make smoke` (SMOKE_TESTS).
-KERNEL_TESTS := $(sort $(call test_names,lbnodeagent/%))
-SMOKE_TESTS := controller limits memory $(call test_names,fuzz/% xtask/%)
-QUICK_TESTS := $(filter-out $(KERNEL_TESTS) $(SMOKE_TESTS),$(call test_names,%))
-# The library tests of these packages run in `make smoke`, so `make test` excludes the packages. That causes no
-# recompilation as long as xtask stays selected, because the dependencies then keep the same features.
-SMOKE_LIBRARIES := fuzz kubectl-purelb
-QUICK_LIBRARIES := $(SMOKE_LIBRARIES:%=--exclude %) --lib --bin demo
-# `make test` runs the simulations whose names contain one of these strings. `make smoke` runs the rest.
-QUICK_SIMULATIONS := split_brain:: fault_pairs::sample_of_pairs_heals
-
-# Number of test programs that `make test` runs at a time. It can exceed the number of cores, because the kernel tests
-# spend most of their time waiting.
+# Number of kernel test programs that run at a time. It can exceed the number of cores, because they spend most of their
+# time waiting.
 TEST_JOBS ?= 3
 
 # Rounds of `make bench-failover`.
@@ -163,15 +155,13 @@ $(if $(filter file,$(origin PARTS)),$(if $(LEFT_OUT),printf '%s\n' $(LEFT_OUT);)
 exit $$status
 endef
 
-# Runs the targets in $(1) in the foreground and the targets in $(2) in the background. The foreground tests often wait,
-# which leaves CPU time for the background. Background targets run at the lowest priority, so their tests must not have
-# deadlines.
-define with_background
-log=$$(mktemp); trap 'rm "$$log"' EXIT; status=0; \
-nice -n 19 $(MAKE) --no-print-directory --keep-going $(2) >"$$log" 2>&1 & \
-$(MAKE) --no-print-directory --keep-going $(1) || status=1; \
-wait $$! || status=1; \
-cat "$$log"; exit $$status
+# Runs the test programs in $(1), even if some fail. The kernel tests run first and alone, so that nothing else makes them
+# miss a deadline.
+define run_tests
+status=0; \
+$(MAKE) --no-print-directory --keep-going --output-sync -j $(TEST_JOBS) $(addprefix run-,$(filter $(KERNEL_TESTS),$(1))) || status=1; \
+$(MAKE) --no-print-directory --keep-going $(addprefix run-,$(filter-out $(KERNEL_TESTS),$(1))) || status=1; \
+exit $$status
 endef
 
 # Runs two targets in parallel. They share one progress line on the terminal (e2e/progress).
@@ -190,13 +180,11 @@ demo: demo-build ## Show a cluster with six Services and a node failure (KEEP=1 
 kind: ## Show a failover in a kind cluster: needs Docker, but no root or Rust (PORT=8080; ARCHIVES=DIR or REGISTRY=HOST/PATH skips the build)
 	@e2e/kind
 
-# The `controller` part runs 20% of the controller tests' random scenarios. `make test smoke` skips that part, because
-# `smoke` runs all of the scenarios.
-test: PARTS := prepare format shellcheck quick-tests $(if $(filter smoke,$(MAKECMDGOALS)),,controller) quick-labs
+test: PARTS := prepare format shellcheck tests quick-labs
 test: LEFT_OUT := '' \
-  'Left out: the tests of the chart, the docs and the scripts, most simulations, and all but a few labs.' \
+  'Left out: the slowest test programs ($(SLOW_TESTS)), most seeds, and all but a few labs.' \
   'The next tier: sudo make smoke. Everything: sudo make test-all'
-test: needs-quick ## Run the short tests: lints, unit and kernel tests, a few simulations, and the labs of e2e/quick.txt
+test: needs-quick ## Run the lints, the tests that need no cluster apart from the slowest, and the labs of e2e/quick.txt
 	+@$(run_parts)
 
 check: format check-tests ## Check format and lints, and run the tests that need only Rust: no root, no cluster
@@ -206,11 +194,6 @@ lab: demo-build ## Open a shell in a cluster with Bellwether installed
 
 test-all: PARTS := fetch format shellcheck deny unit cross-check chart e2e versions vm simulation
 test-all: LEFT_OUT := '' 'Left out: other network plugins, firewalls, kubeadm, conformance and the slow tests. To run them: sudo make platforms'
-# Compile the labs together with the unit tests. Compiling them separately would leave one CPU idle for a minute.
-test test-all: export LABS = $(if $(filter e2e,$(PARTS)),--test labs)
-# Compile the optimised programs in the background while the unit tests run, because those tests leave the CPUs mostly
-# idle. Later parts that need the programs wait for Cargo's lock on the build directory.
-test test-all: export BESIDE_TESTS = $(if $(filter e2e vm simulation,$(PARTS)),nice -n 19 $(build_optimised) &)
 test-all: ## Run all tests and labs on the newest Kubernetes (PARTS="unit chart" runs some parts, also with `make test`)
 	+@$(run_parts)
 
@@ -233,11 +216,11 @@ demo-programs:
 
 ##@ Parts of the tests
 
-smoke: PARTS := smoke-build cross-check rustdoc smoke-tests smoke-labs
+smoke: PARTS := prepare prepare-tools cross-check rustdoc smoke-tests smoke-labs
 smoke: LEFT_OUT := '' \
   'Left out: what make test runs; the labs that e2e/smoke.txt lacks, such as those of upgrades, kubelets and the browser; most seeds of' \
   'the simulation; the oldest Kubernetes; the virtual machine; and the check of the dependencies. To run them: sudo make test-all'
-smoke: needs-smoke ## Run the tier after `make test`: the chart, docs, scripts, the other simulations, and the labs of e2e/smoke.txt
+smoke: needs-smoke ## Run the tier after `make test`: the slowest test programs, more seeds, and the labs of e2e/smoke.txt
 	+@$(run_parts)
 
 lint: format rustdoc ## Check formatting, and run rustdoc and clippy, also on the tests that need root
@@ -256,41 +239,14 @@ shellcheck: ## Check the shell scripts
 	@.ci/packages shellcheck
 	git grep -l -E '^#!(/usr/bin/env |/bin/)(ba)?sh|^# shellcheck shell=' -- ':!*.rs' ':!*.md' ':!*.yaml' | xargs shellcheck --severity warning
 
-# Compiles the tests of `make test` while the tools that they need are being fetched.
+# Compiles the tests while Kubernetes is being fetched.
 prepare: needs-quick needs-rust
 	+@$(call side_by_side,demo-kubernetes prepare-tests)
 
+# Compiles all tests and the programs of the labs, so that nothing compiles while a test with deadlines runs.
 prepare-tests:
-	@unset MAKEFLAGS; { \
-	  $(cargo_test) $(addprefix --test ,$(KERNEL_TESTS) $(QUICK_TESTS) controller simulation) --no-run && \
-	  $(cargo_test) $(QUICK_LIBRARIES) --bin quick_labs --no-run; \
-	} 2>&1 | e2e/progress "crates compiled"
-
-quick-tests:
-	+@$(call with_background,-j $(TEST_JOBS) --output-sync quick-libraries $(KERNEL_TESTS:%=kernel-test-%) quick-programs,quick-simulations)
-
-# MAKEFLAGS is cleared because Cargo would otherwise warn that it cannot reach make's job server.
-kernel-test-%:
-	MAKEFLAGS= $(cargo_test) --quiet --test $*
-
-quick-libraries:
-	MAKEFLAGS= $(cargo_test) --quiet --no-fail-fast $(QUICK_LIBRARIES)
-
-quick-programs:
-	MAKEFLAGS= $(cargo_test) --quiet --no-fail-fast $(QUICK_TESTS:%=--test %)
-
-quick-simulations:
-	$(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS)
-
-controller:
-	$(cargo_test) --quiet --test controller
-
-quick-labs: needs-quick needs-rust demo-kubernetes
-	@e2e/labs --quick --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/quick.txt)
-
-# Compiles the tests of `make smoke` while the tools that they need are being fetched.
-smoke-build: needs-smoke needs-rust
-	+@$(call side_by_side,prepare-tools smoke-programs)
+	@unset MAKEFLAGS; $(cargo_test) --lib --bin demo $(TEST_FILES:%=--test %) --test labs --bench decisions --no-run 2>&1 | \
+	  e2e/progress "crates compiled"
 
 prepare-tools: needs-smoke
 	@e2e/kubernetes/build >/dev/null
@@ -299,30 +255,40 @@ prepare-tools: needs-smoke
 	@charts/monitoring/prometheus >/dev/null
 	@images/routing --lab >/dev/null
 
-smoke-programs:
-	@unset MAKEFLAGS; $(cargo_test) $(UNITS) --test labs --test simulation --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
+tests:
+	+@$(call run_tests,$(filter-out $(SLOW_TESTS),$(TESTS)))
 
 smoke-tests:
-	+@$(call with_background,smoke-units,smoke-simulations chart)
+	+@$(call run_tests,$(SLOW_TESTS) controller-all-seeds)
 
-smoke-units:
-	status=0; \
-	$(cargo_test) --quiet --no-fail-fast --lib $(call only_packages,$(SMOKE_LIBRARIES)) || status=1; \
-	$(all_seeds) $(cargo_test) --quiet --no-fail-fast $(SMOKE_TESTS:%=--test %) || status=1; \
-	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \
-	$(cargo_test) --quiet --no-fail-fast --doc || status=1; \
-	exit $$status
+# `make test-all` has parts of their own for the chart and the optimised simulation.
+unit: export SEEDS = $(all_seeds)
+unit: needs-unit needs-rust prepare-tests ## Run unit and property tests with all seeds, and test the node agent against the kernel
+	+@$(call run_tests,$(filter-out chart simulation,$(TESTS)))
 
-smoke-simulations:
-	$(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS:%=--skip %)
+# MAKEFLAGS is cleared because Cargo would otherwise warn that it cannot reach make's job server.
+run_cargo_test := MAKEFLAGS= $(SEEDS) $(cargo_test) --quiet --no-fail-fast
 
-unit: needs-unit needs-rust ## Run unit and property tests, and test the node agent against the kernel
-	@$(cargo_test) $(UNITS) $(LABS) --bin quick_labs --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
-	$(BESIDE_TESTS) status=0; \
-	$(all_seeds) $(cargo_test) --quiet --no-fail-fast $(UNITS) || status=1; \
-	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \
-	$(cargo_test) --quiet --no-fail-fast --doc || status=1; \
-	exit $$status
+run-%:
+	$(run_cargo_test) --test $*
+
+# The demo also contains tests.
+run-libraries:
+	$(run_cargo_test) --lib --bin demo
+
+run-doc:
+	$(run_cargo_test) --doc
+
+run-dsr-without-dup:
+	PURELB_WITHOUT_DUP=true $(run_cargo_test) --test dsr
+
+run-controller-all-seeds:
+	$(all_seeds) $(run_cargo_test) --test controller
+
+run-chart: chart
+
+quick-labs: needs-quick needs-rust demo-kubernetes
+	@e2e/labs --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/quick.txt)
 
 chart: needs-chart ## Test the chart, and check that install.yaml matches it
 	charts/test
@@ -341,6 +307,7 @@ lab-tools: needs-test kubernetes
 	@e2e/kubernetes/build --all >/dev/null
 	@charts/helm/build3 >/dev/null
 	@charts/monitoring/prometheus >/dev/null
+	@charts/monitoring/promtool >/dev/null
 
 e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version; SHARD=2/3: a third)
 	$(if $(PURELB_BIN_DIR),,$(build_optimised))
@@ -379,13 +346,13 @@ deny: needs-compile ## Check licences and sources of the dependencies, and known
 ##@ Further tests
 
 # The targets of `make platforms`.
-PLATFORMS := cilium flannel kubeadm calico firewalls without-dup conformance arm64 old-kernel slow-tests
+PLATFORMS := cilium flannel gateways kubeadm calico firewalls without-dup conformance arm64 old-kernel slow-tests
 
 platforms: PARTS = $(PLATFORMS)
-platforms: ## Run what `make test-all` leaves out: the next ten targets
+platforms: ## Run what `make test-all` leaves out: the next eleven targets
 	+@$(run_parts)
 
-# The cilium and flannel targets need third-party programs. See e2e/README.md.
+# The cilium, flannel and gateways targets need third-party programs. See e2e/README.md.
 cilium: $(if $(CNI_PLUGINS),needs-cilium kubernetes) ## Test beside real Cilium: with kube-proxy, in its place, and with DSR (CNI_PLUGINS=DIR)
 ifdef CNI_PLUGINS
 	e2e/labs --ignored --nocapture --test-threads 1 cni::cilium_ docs_examples::gateway_
@@ -400,6 +367,13 @@ else
 	@.ci/not-run 'CNI_PLUGINS names no directory with Flannel' cni::flannel_
 endif
 
+gateways: $(if $(GATEWAY_PROGRAMS),needs-test kubernetes) ## Test with the real Envoy Gateway controller and external-dns (GATEWAY_PROGRAMS=DIR)
+ifdef GATEWAY_PROGRAMS
+	e2e/labs --ignored --nocapture --test-threads 1 gateways::
+else
+	@.ci/not-run 'GATEWAY_PROGRAMS names no directory with Envoy Gateway and external-dns' gateways::
+endif
+
 kubeadm: needs-test kubernetes ## Test the control-plane VIP with real kubeadm: init, join, upgrade, reset and a cold start
 	@e2e/kubernetes/build --all --kubeadm >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 kubeadm::
@@ -411,7 +385,7 @@ firewalls: needs-firewalls kubernetes ## Test behind real ufw and firewalld, whi
 	e2e/labs --ignored --test-threads 1 vlan::firewalls::
 
 without-dup: needs-test kubernetes ## Run the DSR labs with the target TEE, as on the kernel of Talos
-	PURELB_WITHOUT_DUP=true e2e/labs --test-threads $(THREADS) $$(.ci/bridge-netfilter) forwarding::
+	PURELB_WITHOUT_DUP=true e2e/labs --test-threads $(THREADS) $$(.ci/bridge-netfilter) dsr::
 
 conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (12 minutes; needs Go)
 	@e2e/conformance/run
@@ -423,13 +397,13 @@ old-kernel: needs-old-kernel needs-rust ## Run the kernel tests on Debian 11's L
 	e2e/vm/kernel-tests old
 
 slow-tests: needs-test kubernetes ## Test the log of `api-address` after minutes without an API server
-	$(cargo_test) --quiet --test api_address -- --ignored minutes_without_ready_server
+	$(cargo_test) --quiet --test control_plane_vip -- --ignored minutes_without_ready_server
 
 new-seeds: first_seed := $(or $(SEED),$(shell date +%s))
 new-seeds: $(if $(filter 0,$(shell id -u)),needs-unit,needs-compile) needs-rust ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
 	export SIMULATION_FIRST_SEED=$(first_seed) PROPTEST_RNG_SEED=$(first_seed) SIMULATION_PERCENT=500; status=0; \
 	$(cargo_test) --quiet --no-fail-fast --lib || status=1; \
-	if unshare --net true 2>/dev/null; then DSR_NETWORKS=600 DSR_NODES=300 $(cargo_test) --quiet --test forwarding -- random_networks:: single_node:: || status=1; \
+	if unshare --net true 2>/dev/null; then DSR_NETWORKS=600 DSR_NODES=300 $(cargo_test) --quiet --test dsr -- random_networks:: single_node:: || status=1; \
 	else .ci/not-run 'it needs root' random_networks:: single_node::; fi; \
 	cargo test $(optimised) --no-fail-fast --test controller || status=1; \
 	cargo test $(optimised) -- --ignored every_single_fault everyday_pairs || status=1; \
@@ -474,7 +448,7 @@ bench-growth: needs-test kubernetes ## Compare costs on large nodes, in router o
 
 bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, and compare them with plain layer 2, the last release and no counters
 	@e2e/released/build >/dev/null
-	e2e/labs --ignored --nocapture --test-threads 1 forwarding::load_benchmark
+	e2e/labs --ignored --nocapture --test-threads 1 dsr::load_benchmark
 	$(cargo_test) --quiet --test traffic -- --ignored --nocapture measure_reading
 
 bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with the last release and keepalived (ROUNDS=20)
@@ -484,17 +458,17 @@ bench-failover: needs-failover kubernetes ## Measure the outage of an address, a
 	e2e/labs --nocapture --test-threads 1 ill_nodes::
 
 bench-gossip: needs-unit needs-rust ## Measure how soon gossip detects a dead node, and its false alarms (2 minutes)
-	$(cargo_test) --quiet --test members -- --ignored --nocapture measure_detection_time
+	$(cargo_test) --quiet --test gossip -- --ignored --nocapture measure_detection_time
 
 bench-service: needs-test kubernetes ## Count failed connections when the node of a Pod or of the address dies (ROUNDS=10)
 	@e2e/released/build >/dev/null
-	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::benchmarks forwarding::benchmarks vlan::benchmark
-	$(cargo_test) --quiet --test forwarding -- --ignored --nocapture --test-threads 1 measured_tenfold measured_budget
+	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::benchmarks dsr::benchmarks vlan::benchmark
+	$(cargo_test) --quiet --test dsr -- --ignored --nocapture --test-threads 1 measured_tenfold measured_budget
 
 bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
 	@e2e/kubernetes/build --all >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 routing::benchmarks
-	$(cargo_test) --quiet --test forwarding -- --ignored --nocapture measured_a_packet
+	$(cargo_test) --quiet --test dsr -- --ignored --nocapture measured_a_packet
 
 bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
 	$(if $(PURELB_BIN_DIR),,cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent)
@@ -560,8 +534,8 @@ manifest: ## Write install.yaml and charts/golden from the chart
 	charts/render >install.yaml
 	charts/test --golden
 
-ruleset: ## Write the DSR rules to lbnodeagent/golden
-	UPDATE_GOLDEN=1 $(lint_wrapper) cargo test --quiet --locked --package lbnodeagent --lib nft::golden
+ruleset: ## Write the DSR rules to lbnodeagent/dataplane/golden
+	UPDATE_GOLDEN=1 $(lint_wrapper) cargo test --quiet --locked --workspace --lib nft::golden
 
 stored-data: needs-quick kubernetes ## Save what the last release stores in e2e/released/stored, as root
 	$(lint_wrapper) cargo build --quiet --locked --workspace --bin capture-stored --bin e2e-backend

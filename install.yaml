@@ -302,14 +302,26 @@ spec:
                   dummyInterface:
                     description: |-
                       Name of the dummy interface for routed addresses. Default: kube-lb0, which becomes dummy-lb0 where Calico would
-                      adopt a VIP.
+                      adopt a VIP. If the name is invalid or belongs to an interface for local VIPs, the node uses the default.
                     maxLength: 15
                     type: string
+                    x-kubernetes-validations:
+                    - message: "dummyInterface is not a valid interface name: use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux reserves 'all', 'default', '.' and '..'"
+                      optionalOldSelf: true
+                      rule: >-
+                        self.matches('^[!-~]*$') && !self.matches('[/:%]') && !(self in ['all',
+                        'default', '.', '..']) || oldSelf == optional.of(self)
                   extlbint:
                     default: kube-lb0
                     description: The purelb.io/v1 name for `dummyInterface`.
                     maxLength: 15
                     type: string
+                    x-kubernetes-validations:
+                    - message: "extlbint is not a valid interface name: use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux reserves 'all', 'default', '.' and '..'"
+                      optionalOldSelf: true
+                      rule: >-
+                        self.matches('^[!-~]*$') && !self.matches('[/:%]') && !(self in ['all',
+                        'default', '.', '..']) || oldSelf == optional.of(self)
                   garpConfig:
                     description: >-
                       Gratuitous ARP and unsolicited neighbour advertisements. They are sent by
@@ -744,13 +756,25 @@ spec:
                   dummyInterface:
                     description: |-
                       Name of the dummy interface for routed addresses. Default: kube-lb0, which becomes dummy-lb0 where Calico would
-                      adopt a VIP.
+                      adopt a VIP. If the name is invalid or belongs to an interface for local VIPs, the node uses the default.
                     maxLength: 15
                     type: string
+                    x-kubernetes-validations:
+                    - message: "dummyInterface is not a valid interface name: use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux reserves 'all', 'default', '.' and '..'"
+                      optionalOldSelf: true
+                      rule: >-
+                        self.matches('^[!-~]*$') && !self.matches('[/:%]') && !(self in ['all',
+                        'default', '.', '..']) || oldSelf == optional.of(self)
                   extlbint:
                     description: The purelb.io/v1 name for `dummyInterface`.
                     maxLength: 15
                     type: string
+                    x-kubernetes-validations:
+                    - message: "extlbint is not a valid interface name: use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux reserves 'all', 'default', '.' and '..'"
+                      optionalOldSelf: true
+                      rule: >-
+                        self.matches('^[!-~]*$') && !self.matches('[/:%]') && !(self in ['all',
+                        'default', '.', '..']) || oldSelf == optional.of(self)
                   garpConfig:
                     description: >-
                       Gratuitous ARP and unsolicited neighbour advertisements. They are sent by
@@ -1064,6 +1088,13 @@ spec:
                   True if a label or taint excludes the node, for example after `kubectl purelb
                   drain`.
                 type: boolean
+              dsrFallbackPorts:
+                description: >-
+                  Service ports, as `IP:port`, that this node leaves to kube-proxy because a
+                  policy or firewall stops DSR.
+                items:
+                  type: string
+                type: array
               dummyInterfaces:
                 description: Interfaces that hold the routed VIPs, or will hold new ones.
                 items:
@@ -1085,6 +1116,38 @@ spec:
                       type: string
                   type: object
                 type: array
+              election:
+                description: |-
+                  What the agent tells its peers for VIP elections, apart from its subnets. `kubectl purelb` needs this to predict
+                  an election.
+                properties:
+                  advertisesAll:
+                    description: True if the routing daemon advertises all of the node's routed VIPs.
+                    type: boolean
+                  advertisesNothing:
+                    description: True if the routing daemon advertises none of the node's routed VIPs.
+                    type: boolean
+                  dsrFailed:
+                    description: True while DSR fails on the node, and for ten minutes afterwards.
+                    type: boolean
+                  noRoutingDaemon:
+                    description: True if the agent finds no routing daemon.
+                    type: boolean
+                  penalties:
+                    additionalProperties:
+                      format: uint32
+                      minimum: 0.0
+                      type: integer
+                    description: >-
+                      The node's penalty in each subnet in which it is demoted. Nodes with a lower
+                      penalty are preferred.
+                    type: object
+                  reachesPods:
+                    description: >-
+                      True if the node can forward packets to other nodes' Pods, and serve the
+                      packets that other nodes forward.
+                    type: boolean
+                type: object
               enforcesSourceRanges:
                 description: |-
                   True if the node refuses outside clients on a VIP whose Service has `loadBalancerSourceRanges`, but none in the
@@ -1184,7 +1247,7 @@ spec:
               podAffinity:
                 description: |-
                   Whether a VIP with `externalTrafficPolicy: Local` needs a node with a Pod: `Preferred`, or `Required` while DSR
-                  fails on this node and for ten minutes afterwards. Absent if the agent is too old to prefer such nodes.
+                  fails on this node and for ten minutes afterwards.
                 type: string
               problem:
                 description: The node's problems, each with its impact and a fix.
@@ -1200,8 +1263,20 @@ spec:
                     reason:
                       description: |-
                         `Configuration`, `Bgp`, `Ipvs`, `KubeProxy`, `PodNetwork`, `CannotServe`, `Calico`, `NodeAddress`, `ClosedPort`,
-                        `OpenPorts`, `ReplyRouting`, `WatchInterrupted` or `LimitExceeded`.
+                        `OpenPorts`, `ReplyRouting`, `WatchInterrupted`, `SyncFailed` or `LimitExceeded`.
                       type: string
+                    source:
+                      description: Where the cause of a `Configuration` or `Bgp` problem lies.
+                      properties:
+                        inLBNodeAgent:
+                          description: True if an LBNodeAgent must be changed or created.
+                          type: boolean
+                        name:
+                          description: >-
+                            That LBNodeAgent, as `namespace/name`. If absent, it is the one that the node
+                            uses.
+                          type: string
+                      type: object
                   type: object
                 type: array
               renewed:
@@ -1257,9 +1332,9 @@ spec:
                     type: array
                 type: object
               stateKey:
-                description: >-
-                  Key with which `kubectl purelb` reads the agents' state. Remove it before you
-                  share this object.
+                description: |-
+                  Key with which `kubectl purelb` reads the agents' state. It changes daily. Remove it before you share this
+                  object.
                 type: string
               unadvertised:
                 description: |-
@@ -4314,10 +4389,6 @@ spec:
         app.kubernetes.io/version: "0.12.0"
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
-      annotations:
-        prometheus.io/port: '7472'
-        prometheus.io/scrape: 'true'
-        prometheus.io/scheme: https
     spec:
       serviceAccountName: lbnodeagent
       priorityClassName: system-node-critical
@@ -4477,10 +4548,6 @@ spec:
         app.kubernetes.io/version: "0.12.0"
         component: allocator
         app.kubernetes.io/component: allocator
-      annotations:
-        prometheus.io/port: '7472'
-        prometheus.io/scrape: 'true'
-        prometheus.io/scheme: https
     spec:
       serviceAccountName: allocator
       priorityClassName: system-cluster-critical
@@ -4612,7 +4679,7 @@ spec:
         variables.written.join(', ') + ': PureLB writes this annotation to say what it did; take it out of the manifest'
 ---
 # The allocator can change these parts of a Service: the status's load balancer and conditions, purelb.io annotations, and external IPAM
-# finalizers. Its role allows no spec change.
+# finalizers. Its role allows no spec change. A webhook may add labels, and add or change annotations.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -4638,6 +4705,14 @@ spec:
       expression: "has(oldObject.metadata.annotations) ? oldObject.metadata.annotations : {}"
     - name: after
       expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
+    - name: labelsBefore
+      expression: "has(oldObject.metadata.labels) ? oldObject.metadata.labels : {}"
+    - name: labelsAfter
+      expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
+    - name: granting
+      expression: >-
+        (variables.after.filter(key, !(key in variables.before && variables.before[key] == variables.after[key])) +
+        variables.labelsAfter.filter(key, !(key in variables.labelsBefore))).filter(key, key.matches('^(external-dns[.]|tailscale[.]com/|(service[.]cilium[.]io/|io[.]cilium/)(global|shared)|service[.]kubernetes[.]io/(service-proxy-name|headless)|service[.]beta[.]kubernetes[.]io/load-balancer-source|kubernetes[.]io/service-account|replicator[.]|reflector[.]|meta[.]helm[.]sh/|argocd[.]argoproj[.]io/(secret-type|tracking-id))'))
     - name: specBefore
       expression: "has(oldObject.spec) ? dyn(oldObject.spec) : dyn({})"
     - name: specAfter
@@ -4658,12 +4733,12 @@ spec:
         variables.statusBefore.filter(field, !(field in variables.statusAfter))).filter(field,
         !(field in ['loadBalancer', 'conditions']))
   validations:
+    - expression: size(variables.granting) == 0
+      messageExpression: "'the allocator may not set ' + variables.granting.join(', ') + '. If a webhook adds it, set it on the Service itself'"
+    - expression: variables.before.all(key, key.startsWith('purelb.io/') || key in variables.after)
+      message: the allocator may remove annotations of purelb.io only
     - expression: >-
-        variables.after.all(key, key.startsWith('purelb.io/') || (key in variables.before && variables.before[key] == variables.after[key]))
-        && variables.before.all(key, key.startsWith('purelb.io/') || key in variables.after)
-      message: the allocator may change annotations of purelb.io only
-    - expression: >-
-        (has(object.metadata.labels) ? object.metadata.labels : {}) == (has(oldObject.metadata.labels) ? oldObject.metadata.labels : {}) &&
+        variables.labelsBefore.all(key, key in variables.labelsAfter && variables.labelsAfter[key] == variables.labelsBefore[key]) &&
         (has(object.metadata.ownerReferences) ? object.metadata.ownerReferences : []) ==
         (has(oldObject.metadata.ownerReferences) ? oldObject.metadata.ownerReferences : [])
       message: the allocator may not change labels or owners
@@ -4744,10 +4819,11 @@ spec:
     - expression: >-
         request.operation == 'CREATE' && object.metadata.name == 'purelb-memberlist' && object.type == 'Opaque' &&
         has(object.data) && size(object.data) == 1 && 'secretkey' in object.data &&
-        !has(object.metadata.labels) && !has(object.metadata.annotations) && !has(object.metadata.ownerReferences) &&
-        !has(object.metadata.finalizers)
+        !has(object.metadata.ownerReferences) && !has(object.metadata.finalizers) && object.metadata.?labels.?owner.orValue('') != 'helm' &&
+        [object.metadata.?labels.orValue({}), object.metadata.?annotations.orValue({})].all(keys,
+        !keys.exists(key, key.matches('^(external-dns[.]|tailscale[.]com/|(service[.]cilium[.]io/|io[.]cilium/)(global|shared)|service[.]kubernetes[.]io/(service-proxy-name|headless)|service[.]beta[.]kubernetes[.]io/load-balancer-source|kubernetes[.]io/service-account|replicator[.]|reflector[.]|meta[.]helm[.]sh/|argocd[.]argoproj[.]io/(secret-type|tracking-id))')))
       reason: Forbidden
-      message: the allocator may create one Secret only, purelb-memberlist with the gossip key and without labels or annotations
+      message: the allocator may create one Secret only, purelb-memberlist with the gossip key and without labels or annotations that grant access
 ---
 # An agent writes the LBNode of its own node only. The token of a Pod names the node that the Pod runs on (KEP-4193).
 apiVersion: admissionregistration.k8s.io/v1

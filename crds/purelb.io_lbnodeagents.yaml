@@ -289,14 +289,26 @@ spec:
                   dummyInterface:
                     description: |-
                       Name of the dummy interface for routed addresses. Default: kube-lb0, which becomes dummy-lb0 where Calico would
-                      adopt a VIP.
+                      adopt a VIP. If the name is invalid or belongs to an interface for local VIPs, the node uses the default.
                     maxLength: 15
                     type: string
+                    x-kubernetes-validations:
+                    - message: "dummyInterface is not a valid interface name: use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux reserves 'all', 'default', '.' and '..'"
+                      optionalOldSelf: true
+                      rule: >-
+                        self.matches('^[!-~]*$') && !self.matches('[/:%]') && !(self in ['all',
+                        'default', '.', '..']) || oldSelf == optional.of(self)
                   extlbint:
                     default: kube-lb0
                     description: The purelb.io/v1 name for `dummyInterface`.
                     maxLength: 15
                     type: string
+                    x-kubernetes-validations:
+                    - message: "extlbint is not a valid interface name: use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux reserves 'all', 'default', '.' and '..'"
+                      optionalOldSelf: true
+                      rule: >-
+                        self.matches('^[!-~]*$') && !self.matches('[/:%]') && !(self in ['all',
+                        'default', '.', '..']) || oldSelf == optional.of(self)
                   garpConfig:
                     description: >-
                       Gratuitous ARP and unsolicited neighbour advertisements. They are sent by
@@ -731,13 +743,25 @@ spec:
                   dummyInterface:
                     description: |-
                       Name of the dummy interface for routed addresses. Default: kube-lb0, which becomes dummy-lb0 where Calico would
-                      adopt a VIP.
+                      adopt a VIP. If the name is invalid or belongs to an interface for local VIPs, the node uses the default.
                     maxLength: 15
                     type: string
+                    x-kubernetes-validations:
+                    - message: "dummyInterface is not a valid interface name: use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux reserves 'all', 'default', '.' and '..'"
+                      optionalOldSelf: true
+                      rule: >-
+                        self.matches('^[!-~]*$') && !self.matches('[/:%]') && !(self in ['all',
+                        'default', '.', '..']) || oldSelf == optional.of(self)
                   extlbint:
                     description: The purelb.io/v1 name for `dummyInterface`.
                     maxLength: 15
                     type: string
+                    x-kubernetes-validations:
+                    - message: "extlbint is not a valid interface name: use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux reserves 'all', 'default', '.' and '..'"
+                      optionalOldSelf: true
+                      rule: >-
+                        self.matches('^[!-~]*$') && !self.matches('[/:%]') && !(self in ['all',
+                        'default', '.', '..']) || oldSelf == optional.of(self)
                   garpConfig:
                     description: >-
                       Gratuitous ARP and unsolicited neighbour advertisements. They are sent by

@@ -166,6 +166,13 @@ spec:
                   True if a label or taint excludes the node, for example after `kubectl purelb
                   drain`.
                 type: boolean
+              dsrFallbackPorts:
+                description: >-
+                  Service ports, as `IP:port`, that this node leaves to kube-proxy because a
+                  policy or firewall stops DSR.
+                items:
+                  type: string
+                type: array
               dummyInterfaces:
                 description: Interfaces that hold the routed VIPs, or will hold new ones.
                 items:
@@ -187,6 +194,38 @@ spec:
                       type: string
                   type: object
                 type: array
+              election:
+                description: |-
+                  What the agent tells its peers for VIP elections, apart from its subnets. `kubectl purelb` needs this to predict
+                  an election.
+                properties:
+                  advertisesAll:
+                    description: True if the routing daemon advertises all of the node's routed VIPs.
+                    type: boolean
+                  advertisesNothing:
+                    description: True if the routing daemon advertises none of the node's routed VIPs.
+                    type: boolean
+                  dsrFailed:
+                    description: True while DSR fails on the node, and for ten minutes afterwards.
+                    type: boolean
+                  noRoutingDaemon:
+                    description: True if the agent finds no routing daemon.
+                    type: boolean
+                  penalties:
+                    additionalProperties:
+                      format: uint32
+                      minimum: 0.0
+                      type: integer
+                    description: >-
+                      The node's penalty in each subnet in which it is demoted. Nodes with a lower
+                      penalty are preferred.
+                    type: object
+                  reachesPods:
+                    description: >-
+                      True if the node can forward packets to other nodes' Pods, and serve the
+                      packets that other nodes forward.
+                    type: boolean
+                type: object
               enforcesSourceRanges:
                 description: |-
                   True if the node refuses outside clients on a VIP whose Service has `loadBalancerSourceRanges`, but none in the
@@ -286,7 +325,7 @@ spec:
               podAffinity:
                 description: |-
                   Whether a VIP with `externalTrafficPolicy: Local` needs a node with a Pod: `Preferred`, or `Required` while DSR
-                  fails on this node and for ten minutes afterwards. Absent if the agent is too old to prefer such nodes.
+                  fails on this node and for ten minutes afterwards.
                 type: string
               problem:
                 description: The node's problems, each with its impact and a fix.
@@ -302,8 +341,20 @@ spec:
                     reason:
                       description: |-
                         `Configuration`, `Bgp`, `Ipvs`, `KubeProxy`, `PodNetwork`, `CannotServe`, `Calico`, `NodeAddress`, `ClosedPort`,
-                        `OpenPorts`, `ReplyRouting`, `WatchInterrupted` or `LimitExceeded`.
+                        `OpenPorts`, `ReplyRouting`, `WatchInterrupted`, `SyncFailed` or `LimitExceeded`.
                       type: string
+                    source:
+                      description: Where the cause of a `Configuration` or `Bgp` problem lies.
+                      properties:
+                        inLBNodeAgent:
+                          description: True if an LBNodeAgent must be changed or created.
+                          type: boolean
+                        name:
+                          description: >-
+                            That LBNodeAgent, as `namespace/name`. If absent, it is the one that the node
+                            uses.
+                          type: string
+                      type: object
                   type: object
                 type: array
               renewed:
@@ -359,9 +410,9 @@ spec:
                     type: array
                 type: object
               stateKey:
-                description: >-
-                  Key with which `kubectl purelb` reads the agents' state. Remove it before you
-                  share this object.
+                description: |-
+                  Key with which `kubectl purelb` reads the agents' state. It changes daily. Remove it before you share this
+                  object.
                 type: string
               unadvertised:
                 description: |-

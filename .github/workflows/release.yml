@@ -12,7 +12,10 @@ env:
   GIT_CONFIG_KEY_0: safe.directory
   GIT_CONFIG_VALUE_0: "*"
 jobs:
+  # All parts of `make test-all`.
   test:
+    uses: ./.github/workflows/test.yml
+  release-test:
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm
@@ -25,10 +28,9 @@ jobs:
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with: {go-version: "1.26"}
       - run: make cgroups
-      - run: make test
       - run: make release-test
   publish:
-    needs: test
+    needs: [test, release-test]
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm

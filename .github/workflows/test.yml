@@ -4,6 +4,8 @@ on:
   push: {branches: [main]}
   pull_request:
   schedule: [{cron: "17 2 * * 0"}]
+  # A release runs this workflow before it publishes its tag.
+  workflow_call:
 permissions: {contents: read}
 # A push cancels the previous run for its branch, but not the weekly run.
 concurrency:
@@ -68,12 +70,17 @@ jobs:
             target/*-*-*/debug
             target/optimised
           key: rust-${{ matrix.PARTS }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.github/workflows/test.yml') }}
-      # Passes the requests of this shard to the job rights.
-      - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
-        if: matrix.SHARD
-        with: {path: target/e2e-rights, key: "rights-${{ github.run_id }}-${{ matrix.SHARD }}"}
       - run: make cgroups
       - run: make test-all PARTS="${{ matrix.PARTS }}" SHARD=${{ matrix.SHARD }}
+      # Passes the requests of this shard to the job rights.
+      - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
+        if: matrix.SHARD
+        with:
+          name: rights-${{ strategy.job-index }}
+          path: target/e2e-rights
+          if-no-files-found: error
+          overwrite: true
+          retention-days: 7
   # Compares the chart's roles with the requests of all shards.
   rights:
     needs: test
@@ -88,12 +95,8 @@ jobs:
             /usr/local/cargo/registry
             target/debug
           key: rust-${{ github.job }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.github/workflows/test.yml') }}
-      - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
-        with: {path: target/e2e-rights, key: "rights-${{ github.run_id }}-1/3", fail-on-cache-miss: true}
-      - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
-        with: {path: target/e2e-rights, key: "rights-${{ github.run_id }}-2/3", fail-on-cache-miss: true}
-      - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
-        with: {path: target/e2e-rights, key: "rights-${{ github.run_id }}-3/3", fail-on-cache-miss: true}
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with: {pattern: "rights-*", path: target/e2e-rights, merge-multiple: true}
       - run: make rights
   # Builds the Dockerfile. The runner has Docker, kind, kubectl and Helm.
   kind:
@@ -133,7 +136,7 @@ jobs:
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        # 0.1 is built from its commit, to test the upgrade.
+        # Releases are built from their commits, to test upgrades.
         with: {fetch-depth: 0}
       - run: make ci-disk
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0

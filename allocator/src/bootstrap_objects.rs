@@ -3,13 +3,15 @@
 //!
 //! `kubectl apply` can't create an object whose CRD is in the same file, and a manifest can't contain a random key. The
 //! allocator creates both objects if they are missing, so that a single apply is enough.
+//!
+//! The allocator serves Services in the meantime. A quota, a policy or a webhook can refuse to create an object even if
+//! it exists, so a refusal must not stop the allocator.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use anyhow::Context;
 use crds::{LBNodeAgent, Parsed};
 use daemon::{ApiError, Backoff};
+use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ApiResource, DynamicObject, ListParams, ObjectList, ObjectMeta, PostParams};
 use kube::core::Request;
@@ -17,87 +19,67 @@ use kube::{Client, Resource};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 const GOSSIP_SECRET_NAME: &str = "purelb-memberlist";
 /// The Secret entry that holds the gossip key. The key is 32 printable characters, so that it can be passed in an
 /// environment variable.
 const GOSSIP_SECRET_KEY: &str = "secretkey";
-/// The maximum delay between attempts, unless `Retry-After` asks for more. It is short because new Services are
-/// waiting, and a few allocators put little load on the server.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long to keep retrying rejected requests after an API server outage. A starting API server may not have loaded
-/// its RBAC roles and CRDs yet.
-const SERVER_STARTUP_TIME: Duration = Duration::from_secs(10);
 
-/// Creates the missing objects, retrying for as long as the API server is unavailable. `client` must not retry by
-/// itself.
+/// Creates the missing objects in the background, and retries until they exist. `client` must not retry by itself.
 ///
 /// # Errors
-/// Fails if the API server rejects a request, for example because a permission is missing.
-pub async fn ensure_objects(client: &Client, namespace: &str, with_lbnodeagent: bool) -> anyhow::Result<()> {
-    ensure_gossip_secret(client, namespace)
-        .await
-        .context("creating the gossip key")?;
-    if with_lbnodeagent {
-        ensure_default_lbnodeagent(client, namespace)
-            .await
-            .context("creating the default LBNodeAgent")?;
-    }
+/// Fails if the system has no random numbers.
+pub fn spawn_creation(client: Client, namespace: String, with_lbnodeagent: bool) -> anyhow::Result<()> {
+    let key = random_key()?;
+    tokio::spawn(async move {
+        let secret = retry_until_done(
+            "cannot create the Secret purelb-memberlist, will try again. The agents cannot start without it. If it \
+             already exists, nothing is affected",
+            || ensure_gossip_secret(&client, &namespace, &key),
+        );
+        let lbnodeagent = with_lbnodeagent.then(|| {
+            retry_until_done("cannot create the default LBNodeAgent, will try again", || {
+                ensure_default_lbnodeagent(&client, &namespace)
+            })
+        });
+        tokio::join!(secret, OptionFuture::from(lbnodeagent));
+    });
     Ok(())
 }
 
-async fn retry_while_unavailable<T>(send: impl AsyncFn() -> Result<T, ApiError>) -> Result<T, ApiError> {
+/// Logs `warning` once for each cause of failure.
+async fn retry_until_done<F: Future<Output = Result<(), ApiError>>>(warning: &str, attempt: impl Fn() -> F) {
     let mut backoff = Backoff::default();
-    let mut rejected_since = None;
-    loop {
-        let error = match send().await {
-            Ok(response) => return Ok(response),
-            Err(error) => error,
-        };
-
-        // Retry after a 500 too. After a cold boot, it can come from a webhook whose Pod isn't running yet.
-        if matches!(error.code(), None | Some(408 | 409 | 429 | 500..)) {
-            rejected_since = None;
-        } else if !backoff.is_failing()
-            || rejected_since.get_or_insert_with(Instant::now).elapsed() > SERVER_STARTUP_TIME
-        {
-            return Err(error);
-        }
-
+    while let Err(error) = attempt().await {
         let retry = backoff.record_failure(&error);
         if retry.is_new_cause {
-            tracing::warn!(%error, "waiting for the API server");
+            tracing::warn!(%error, "{warning}");
         }
-        let max_delay = MAX_RETRY_DELAY.max(error.retry_after().unwrap_or_default());
-        sleep(retry.delay.min(max_delay)).await;
+        sleep(retry.delay).await;
     }
 }
 
 /// Creates an object, and returns false if it already existed.
-async fn create_if_missing(client: &Client, requests: &Request, object: &impl Serialize) -> anyhow::Result<bool> {
-    let body = serde_json::to_vec(object)?;
-    let create = async || {
-        let request = requests.create(&PostParams::default(), body.clone());
-        match daemon::send_request::<IgnoredAny>(client, request).await {
-            // A 409 usually means that the object exists, but a concurrent update of the namespace's resource quota
-            // causes one too.
-            Err(ApiError::Rejected { code: 409, message, .. }) if !message.contains("resourcequotas") => Ok(false),
-            result => result.map(|_| true),
-        }
-    };
-    Ok(retry_while_unavailable(create).await?)
+async fn create_if_missing(client: &Client, requests: &Request, object: &impl Serialize) -> Result<bool, ApiError> {
+    let request = requests.create(&PostParams::default(), serde_json::to_vec(object).unwrap_or_default());
+    match daemon::send_request::<IgnoredAny>(client, request).await {
+        // A 409 usually means that the object exists, but a concurrent update of the namespace's resource quota causes
+        // one too.
+        Err(ApiError::Rejected { code: 409, message, .. }) if !message.contains("resourcequotas") => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 /// Creates the Secret with the gossip key if it is missing. The allocator has no permission to read Secrets, so it
 /// always tries to create it, and ignores `AlreadyExists`.
-async fn ensure_gossip_secret(client: &Client, namespace: &str) -> anyhow::Result<()> {
+async fn ensure_gossip_secret(client: &Client, namespace: &str, key: &str) -> Result<(), ApiError> {
     let secret = Secret {
         metadata: ObjectMeta {
             name: Some(GOSSIP_SECRET_NAME.into()),
             ..ObjectMeta::default()
         },
-        string_data: Some(BTreeMap::from([(GOSSIP_SECRET_KEY.to_owned(), random_key()?)])),
+        string_data: Some(BTreeMap::from([(GOSSIP_SECRET_KEY.to_owned(), key.to_owned())])),
         ..Secret::default()
     };
 
@@ -129,10 +111,10 @@ fn random_key() -> anyhow::Result<String> {
 
 /// Creates the LBNodeAgent `default`, unless the namespace already has an LBNodeAgent. An LBNodeAgent that only
 /// configures `bgp` doesn't count.
-async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> anyhow::Result<()> {
+async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> Result<(), ApiError> {
     let requests = Request::new(LBNodeAgent::url_path(&(), Some(namespace)));
-    let list = async || daemon::send_request(client, requests.list(&ListParams::default())).await;
-    let agents: ObjectList<Parsed<LBNodeAgent>> = retry_while_unavailable(list).await?;
+    let list = requests.list(&ListParams::default());
+    let agents: ObjectList<Parsed<LBNodeAgent>> = daemon::send_request(client, list).await?;
     let mut specs = agents.items.iter().map(|agent| &agent.object.spec);
     if !specs.all(|spec| spec.bgp.is_some() && spec.local.is_none()) {
         return Ok(());

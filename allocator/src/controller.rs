@@ -13,6 +13,7 @@
 
 mod assigner;
 mod context;
+mod deletion_retries;
 mod down_agents;
 mod effects;
 mod foreign_hosts;
@@ -41,7 +42,7 @@ mod timer_key;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::service::{is_load_balancer, is_traffic_local};
 use crds::state::AllocatorState;
 use crds::store::StoreChange;
@@ -49,15 +50,16 @@ use crds::{ServiceGroup, ServiceKey, SlimService};
 use daemon::ApiError;
 pub use daemon::Now;
 use decisions::Uptime;
-use decisions::allocation::announcements::announcement_reports;
+use decisions::allocation::addresses::reserved::ServiceSpecAddresses;
+use decisions::allocation::cluster_addresses;
 use decisions::allocation::foreign_request::read_service;
-use decisions::allocation::ingress_ownership::startup_priority;
 use decisions::allocation::ledger::Ledger;
-use decisions::allocation::node_reports::NodeReport;
-use decisions::allocation::other_balancers::OtherBalancer;
+use decisions::allocation::nodes::announcements::announcement_reports;
+use decisions::allocation::nodes::reports::NodeReport;
+use decisions::allocation::report::events;
 use decisions::allocation::request::ParsedService;
-use decisions::allocation::reserved::ServiceSpecAddresses;
-use decisions::allocation::{cluster_addresses, events};
+use decisions::allocation::service_status::ingress_ownership::startup_priority;
+use decisions::allocation::service_status::other_balancers::OtherBalancer;
 use decisions::endpoint_slice::SlimEndpointSlice;
 use kube::runtime::watcher;
 
@@ -154,22 +156,21 @@ impl Controller {
             self.fire_timer(timer);
         }
 
-        while std::mem::take(&mut self.ctx.should_retry_waiting) {
-            let waiting = self.assigner.services_to_retry().cloned();
-            self.reconcile_each(self.in_serving_order(waiting));
+        while let Some(waiting) = self.assigner.take_services_to_retry(&mut self.ctx) {
+            self.reconcile_each(self.in_serving_order(waiting.into_iter()));
         }
         while let Some(key) = self.writer.pop_unblocked(&self.ctx) {
             self.reconcile(&key);
         }
-        self.events.is_starting &= self.writer.has_queued();
+        self.events.try_end_startup(self.writer.has_queued());
 
         // Write the statuses last, so that they show the pool usage after all of this step's decisions.
         if expired.contains(&TimerKey::WriteStatuses) {
             self.write_statuses();
         }
-        let waiting = gauge_value(self.assigner.count_without_address());
+        let waiting = gauge_value(self.assigner.services_without_address().len());
         self.ctx.metrics.waiting.set(waiting);
-        std::mem::take(&mut self.ctx.effects)
+        self.ctx.take_effects()
     }
 
     /// Returns when the next step is due, unless an input arrives earlier.
@@ -183,7 +184,7 @@ impl Controller {
             .waiting_services()
             .iter()
             .filter_map(|key| self.services.get(key));
-        let history = &self.history.entries;
+        let history = self.history.entries();
         let now = now.wall_clock;
         state_report::leader_state(&self.ctx, &self.groups, &self.group_status, waiting, history, now)
     }
@@ -199,13 +200,12 @@ impl Controller {
             && self.foreign_hosts.is_idle()
             && self.assigner.is_idle()
             && self.providers.is_idle()
-            && self.writer.is_idle()
-            && self.writer.repairs.is_idle(self.services.keys())
+            && self.writer.is_idle(self.services.keys())
             && self.events.is_idle()
             && self.faults.is_idle()
             && self.outages.is_idle()
             && self.ctx.ledger.unmet_requests().is_empty()
-            && !self.ctx.should_retry_waiting
+            && !self.ctx.has_retry_request()
             && !self.ctx.timers.keys().any(TimerKey::is_for_service)
     }
 
@@ -277,12 +277,14 @@ impl Controller {
     fn fire_timer(&mut self, timer: &TimerKey) {
         let ctx = &mut self.ctx;
         match timer {
-            TimerKey::RetryWrite(key) | TimerKey::ReportUnannounced(key) => self.reconcile(key),
-            TimerKey::EndRepairs(key) => self.writer.repairs.end_series(key),
+            TimerKey::RetryWrite(key) | TimerKey::ReportUnannounced(key) | TimerKey::ConfirmRoutes(key) => {
+                self.reconcile(key);
+            }
+            TimerKey::EndRepairs(key) => self.writer.end_repairs(key),
             TimerKey::RecheckForeignHost(key) => self.recheck_foreign_host(key),
             TimerKey::EndLBNodeWait | TimerKey::EndNamespaceWait => self.apply_reservations(),
             TimerKey::RetryNamespaceRead(name) => self.namespaces.retry_read(ctx, name),
-            TimerKey::EndGroupWait => ctx.should_retry_waiting = true,
+            TimerKey::EndGroupWait => ctx.retry_waiting(),
             TimerKey::ReconcileAll => {
                 self.nodes.throttle_reconcile_all(ctx);
                 self.reconcile_all();
@@ -309,7 +311,7 @@ impl Controller {
             TimerKey::FetchProviderStats => self.providers.fetch_all_stats(ctx),
             TimerKey::ReportNodeHealth => self.node_health.report_health(ctx, &self.nodes),
             TimerKey::MarkDeadNodes => self.node_health.mark_dead_nodes(ctx, &self.nodes),
-            TimerKey::ReadHistory => ctx.effects.push(Effect::ReadHistory),
+            TimerKey::ReadHistory => ctx.push_effect(Effect::ReadHistory),
             TimerKey::WriteHistory => self.history.write_unsaved(ctx),
             // `step` handles these timers.
             TimerKey::EndGroupBatch | TimerKey::WriteStatuses => {}
@@ -331,7 +333,7 @@ impl Controller {
     }
 
     fn adopt_and_reconcile(&mut self, key: &ServiceKey) {
-        if self.ctx.is_synced {
+        if self.ctx.is_synced() {
             let conflicting = self.adopt_service(key);
             self.reconcile_each(conflicting);
             if self.needs_namespace_read(key) {
@@ -369,21 +371,22 @@ impl Controller {
             ParsedService::Request(request) => Some(request),
             _ => None,
         };
-        ctx.should_retry_waiting |= ctx.ledger.set_requested_addresses(&service.key, request.as_ref());
+        if ctx.ledger.set_requested_addresses(&service.key, request.as_ref()) {
+            ctx.retry_waiting();
+        }
     }
 
     /// While nodes report ranges of unadvertised VIPs, the endpoints decide which `Local` Services are affected.
     fn apply_slice_event(&mut self, event: watcher::Event<SlimEndpointSlice>) {
-        let reports = &mut self.nodes.reports;
-        let was_synced = reports.endpoints.is_synced();
-        let keys = reports.endpoints.apply_event(event);
+        let was_synced = self.nodes.are_endpoints_synced();
+        let keys = self.nodes.apply_slice_event(event);
 
-        if reports.endpoints.is_synced() && reports.has_ranges() {
+        if self.nodes.are_endpoints_synced() && self.nodes.reports().has_ranges() {
             if !was_synced {
                 // This completes the initial sync for the Services that had to wait.
-                self.events.is_starting = true;
+                self.events.begin_startup();
                 self.reconcile_all();
-                self.events.is_starting = self.writer.has_queued();
+                self.events.try_end_startup(self.writer.has_queued());
                 return;
             }
             for key in &keys {
@@ -410,8 +413,8 @@ impl Controller {
     fn reconcile(&mut self, key: &ServiceKey) {
         let ctx = &mut self.ctx;
         let events = &mut self.events;
-        let reports = &self.nodes.reports;
-        if !ctx.is_synced || self.namespaces.is_awaiting_read(key) || self.writer.defer_if_blocked(ctx, key) {
+        let reports = self.nodes.reports();
+        if !ctx.is_synced() || self.namespaces.is_awaiting_read(key) || self.writer.defer_if_blocked(ctx, key) {
             return;
         }
         let Some(service) = &self.services.get(key) else { return };
@@ -447,7 +450,7 @@ impl Controller {
         let is_misspelt = events.report_lints(ctx, service, &parsed);
         self.faults.set_misspelt(ctx, key, is_misspelt);
 
-        let granted = Granted::read(service);
+        let granted = ServiceRecord::read(service).granted();
         let announcements = granted.and_then(|granted| announcement_reports(reports, &ctx.ledger, service, &granted));
         let announcements = announcements.unwrap_or_default();
         self.outages.check(ctx, &self.nodes, service, &announcements);
@@ -486,7 +489,7 @@ impl Controller {
         let events = &mut self.events;
         let groups = &self.groups;
         let has_account = ctx.ledger.offers().groups(key).next().is_some();
-        if ctx.is_synced && has_account && !self.writer.is_in_flight(key) {
+        if ctx.is_synced() && has_account && !self.writer.is_in_flight(key) {
             let service = self.services.get(key);
             let service = service.as_ref();
             let patch = self.providers.reconcile_accounts(ctx, events, groups, key, service);
@@ -497,9 +500,7 @@ impl Controller {
     }
 
     fn finish_service_write(&mut self, key: &ServiceKey, result: Result<ServiceWriteOutcome, ApiError>) {
-        let was_deferred = self.writer.finish_write(&self.ctx, key, result.as_ref().err());
-        let is_applied = matches!(result, Ok(ServiceWriteOutcome::Applied(_)));
-        self.writer.repairs.finish_write(&mut self.ctx, key, is_applied);
+        let was_deferred = self.writer.finish_write(&mut self.ctx, key, &result);
         let Some(cached) = self.services.get(key) else {
             self.writer.forget(key);
             return self.reconcile_provider_accounts(key);
@@ -543,7 +544,7 @@ impl Controller {
     fn remove_service(&mut self, key: &ServiceKey) {
         self.services.forget(key);
         self.namespaces.forget(key);
-        self.assigner.forget(key);
+        self.assigner.forget(&mut self.ctx, key);
         self.providers.forget(key);
         self.writer.forget(key);
         self.events.forget(key);
@@ -560,12 +561,7 @@ impl Controller {
         self.history.record_addresses(&mut self.ctx, key, None);
         self.reserve_service_addresses(key, ServiceSpecAddresses::default());
 
-        self.ctx.ledger.set_requested_addresses(key, None);
-        let addresses = self.ctx.ledger.addresses_of(key).to_vec();
-        if self.ctx.ledger.release(key) {
-            tracing::info!(service = %key, ?addresses, cause = "service deleted", "addresses released");
-            self.ctx.free_addresses_changed();
-        }
+        self.assigner.release_deleted(&mut self.ctx, key);
         self.reconcile_provider_accounts(key);
     }
 
@@ -638,14 +634,14 @@ impl Controller {
             "ready"
         );
 
-        self.ctx.is_synced = true;
-        self.events.is_starting = true;
+        self.ctx.finish_initial_sync();
+        self.events.begin_startup();
         self.reconcile_each(self.in_serving_order(keys.into_iter()));
         self.try_finish_node_sync();
         self.history.load_if_synced(&mut self.ctx);
-        self.events.is_starting = self.writer.has_queued();
+        self.events.try_end_startup(self.writer.has_queued());
 
-        self.ctx.effects.push(Effect::SetReady);
+        self.ctx.push_effect(Effect::SetReady);
         self.ctx.metrics.client.config_loaded.set(1);
         self.ctx.schedule_status_writes();
         self.ctx.set_timer(TimerKey::FetchProviderStats, Duration::ZERO);
@@ -662,7 +658,10 @@ impl Controller {
         self.ctx.ledger.finish_initial_sync();
         self.adopt_limited_allocations();
 
-        let records = self.services.iter().filter_map(|service| Granted::read(&service));
+        let records = self
+            .services
+            .iter()
+            .filter_map(|service| ServiceRecord::read(&service).granted());
         let recorded = records.flat_map(|granted| granted.addresses).map(|(ip, _)| ip);
         self.ctx.ledger.reserved_mut().exempt_assigned_vips(&recorded.collect());
         self.ctx.ledger.apply_reservations();
@@ -689,7 +688,7 @@ impl Controller {
         for name in self.namespaces.apply_event(&mut self.ctx, event) {
             self.reconcile_namespace(&name);
         }
-        if !self.ctx.is_synced && self.namespaces.is_synced() {
+        if !self.ctx.is_synced() && self.namespaces.is_synced() {
             self.try_finish_initial_sync();
         }
     }
@@ -734,7 +733,7 @@ impl Controller {
     // ---- Reserved addresses ----
 
     fn apply_reservations(&mut self) {
-        if !self.ctx.is_synced {
+        if !self.ctx.is_synced() {
             self.try_finish_initial_sync();
         } else if self.ctx.ledger.apply_reservations() {
             self.reconcile_holders_of_reserved();
@@ -745,18 +744,14 @@ impl Controller {
     fn reserve_service_addresses(&mut self, key: &ServiceKey, addresses: ServiceSpecAddresses) {
         self.faults
             .set_external_ips(&mut self.ctx, key, &addresses.external_ips);
-        if self.ctx.ledger.reserve_service_addresses(key, addresses) && self.ctx.is_synced {
+        if self.ctx.ledger.reserve_service_addresses(key, addresses) && self.ctx.is_synced() {
             self.reconcile_holders_of_reserved();
         }
     }
 
     fn expire_moves(&mut self) {
-        let (abandoned, deadline) = self.nodes.reports.expire_moves(self.ctx.now.uptime);
-        if let Some(deadline) = deadline {
-            self.ctx.timers.set(TimerKey::ExpireMoves, deadline);
-        }
-        let services = abandoned.iter().flat_map(|ip| self.ctx.ledger.services_holding(*ip));
-        self.reconcile_each(services.cloned().collect::<Vec<_>>());
+        let abandoned = self.nodes.expire_moves(&mut self.ctx);
+        self.reconcile_each(abandoned);
     }
 
     fn expire_node_addresses(&mut self) {
@@ -778,9 +773,9 @@ impl Controller {
         self.ctx.metrics.client.updates.inc();
         for change in self.groups.apply_event(&self.ctx, event) {
             match change {
-                StoreChange::Set(..) if self.ctx.is_synced => self.ctx.schedule_status_writes(),
+                StoreChange::Set(..) if self.ctx.is_synced() => self.ctx.schedule_status_writes(),
                 StoreChange::Set(..) => {}
-                StoreChange::Deleted(key, _) => self.group_status.writes.forget(&key),
+                StoreChange::Deleted(key, _) => self.group_status.forget_group(&key),
                 StoreChange::Synced => self.try_finish_initial_sync(),
             }
         }
@@ -789,7 +784,7 @@ impl Controller {
     /// Applies the changes to ServiceGroups, if there are any. This takes a pass over all groups, so changes that follow
     /// closely are batched, unless a Service or a status depends on them first.
     fn reconcile_groups(&mut self) {
-        if !self.ctx.is_synced || !self.groups.is_stale() {
+        if !self.ctx.is_synced() || !self.groups.is_stale() {
             return;
         }
         self.ctx.set_timer(TimerKey::EndGroupBatch, self.ctx.group_batch_time());
@@ -841,10 +836,13 @@ impl Controller {
     fn write_statuses(&mut self) {
         let ctx = &mut self.ctx;
         let groups = &self.groups;
-        let mark_retry = self.down_agents.report(ctx, &mut self.nodes.presence);
+        self.nodes.expire_agents(ctx);
         let nodes = &self.nodes;
-        self.faults.update_metrics(ctx, &nodes.presence);
+        let mark_retry = self.down_agents.report(ctx, nodes.presence());
+        self.faults.update_metrics(ctx, nodes.presence());
         self.outages.update_metrics(ctx, nodes);
+        ctx.metrics
+            .set_services_pending(self.assigner.services_without_address().iter());
         groups.update_usage_metrics(ctx);
         self.providers.fetch_stale_stats(ctx);
         if let Some(wait) = nodes.wait_for_first_reports(ctx) {
@@ -863,11 +861,11 @@ impl Controller {
     // ---- Nodes ----
 
     fn apply_lbnode_event(&mut self, event: NamedWatchEvent<NodeReport>) {
-        for (node, report) in self.nodes.lbnodes.apply_event(event) {
+        for (node, report) in self.nodes.changed_lbnodes(event) {
             if let Some(report) = &report {
                 // Ignore the update in which the allocator marked this agent as down, because it doesn't show that the
                 // agent is alive.
-                if !(report.presence().is_marked_down() && self.nodes.reports.is_synced()) {
+                if !(report.presence().is_marked_down() && self.nodes.reports().is_synced()) {
                     self.node_health.apply_report(&self.ctx, &self.nodes, &node, report);
                 }
                 self.history.record_moves(&mut self.ctx, &node, report);

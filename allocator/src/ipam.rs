@@ -5,7 +5,7 @@ pub mod netbox;
 mod provider;
 mod rpc_metrics;
 
-pub use decisions::allocation::ipam_query::*;
+pub use decisions::allocation::addresses::ipam_query::*;
 pub use netbox::NetboxCredentials;
 pub use provider::IpamProvider;
 pub use rpc_metrics::RpcMetrics;

@@ -240,7 +240,7 @@ impl ElectionLoop {
             let object = Lease {
                 metadata: ObjectMeta {
                     name: Some(LEASE.to_owned()),
-                    annotations: Some([(KEY_ANNOTATION.to_owned(), StateKey::generate()?)].into()),
+                    annotations: Some([(KEY_ANNOTATION.to_owned(), self.state_key.generate(Timestamp::now())?)].into()),
                     ..ObjectMeta::default()
                 },
                 spec: Some(self.claimed_spec(&LeaseSpec::default())),
@@ -272,14 +272,21 @@ impl ElectionLoop {
         self.watch_until_free(observed).await
     }
 
-    /// Adds a key to a Lease that has none, and returns the current Lease. A failure doesn't hold up the election.
+    /// Adds a key to a Lease that has none, and returns the current Lease. Only the holder replaces an outdated key,
+    /// because the allocators' clocks may differ. A failure doesn't hold up the election.
     async fn ensure_state_key(&self, lease: Lease) -> Lease {
-        if lease.annotations().contains_key(KEY_ANNOTATION) {
+        let holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref());
+        let must_replace = |key| holder == Some(&self.identity) && StateKey::is_outdated(key, Timestamp::now());
+        if lease
+            .annotations()
+            .get(KEY_ANNOTATION)
+            .is_some_and(|key| !must_replace(key))
+        {
             return lease;
         }
 
         let add_key = async {
-            let annotations = json!({KEY_ANNOTATION: StateKey::generate()?});
+            let annotations = json!({KEY_ANNOTATION: self.state_key.generate(Timestamp::now())?});
             let metadata = json!({"resourceVersion": lease.resource_version(), "annotations": annotations});
             let patch = Patch::Merge(json!({"metadata": metadata}));
             self.with_timeout(self.api.patch(LEASE, &PatchParams::default(), &patch))
@@ -296,7 +303,7 @@ impl ElectionLoop {
 
     fn adopt_state_key(&self, lease: &Lease) {
         if let Some(key) = lease.annotations().get(KEY_ANNOTATION) {
-            self.state_key.set(key);
+            self.state_key.accept(key);
         }
     }
 
@@ -610,6 +617,21 @@ mod tests {
         server.annotations.send_replace(json!({}));
         server.write(&json!({}));
         assert_ne!(timeout(10 * TIMING.duration, shared_key()).await.unwrap(), first);
+    }
+
+    #[tokio::test]
+    async fn leader_replaces_an_outdated_state_key() {
+        let yesterday = StateKey::default().generate(Timestamp::now() - 24.hours()).unwrap();
+        let cases = [yesterday.as_str(), "key-without-a-day"].map(async |old| {
+            let server = Arc::new(FakeLeaseServer::new(json!({"holderIdentity": "one"})));
+            server.annotations.send_replace(json!({KEY_ANNOTATION: old}));
+            let key = StateKey::default();
+            time_until_leading(&mut server.spawn_elector_with("one", TIMING, key.clone())).await;
+
+            assert_eq!(server.annotations.borrow()[KEY_ANNOTATION], json!(key.get()));
+            assert_ne!(key.get().unwrap(), old);
+        });
+        join_all(cases).await;
     }
 
     #[test]

@@ -114,23 +114,9 @@ async fn main() -> anyhow::Result<()> {
         "Bellwether's allocator starts"
     );
 
-    let mut bootstrap_config = kube_config.clone();
-    bootstrap_config.default_retry = false;
-    let bootstrap = async {
-        let client = daemon::connect(bootstrap_config)?;
-        bootstrap_objects::ensure_objects(&client, &config.namespace, flags.create_lbnodeagent).await
-    };
+    bootstrap_objects::spawn_creation(watch_client.clone(), config.namespace.clone(), flags.create_lbnodeagent)?;
 
     let mut shutdown = std::pin::pin!(daemon::shutdown_signal());
-    readiness.set(Err("waiting for the API server"));
-    tokio::select! {
-        result = bootstrap => result?,
-        signal = &mut shutdown => {
-            tracing::info!(signal = signal?, "stopping");
-            return Ok(());
-        }
-    }
-
     let timing = LeaseTiming {
         duration: Duration::from_secs(flags.lease_duration.max(3)),
     };

@@ -1,15 +1,16 @@
 //! The allocator's Prometheus metrics. Those that also exist in PureLB have the same names.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crds::Family as IpFamily;
 use crds::servicegroup::Group;
+use crds::{Family as IpFamily, ServiceKey};
 use daemon::{ApiClientMetrics, ApiError};
 use decisions::allocation::decide::AddressGrant;
-use decisions::allocation::group_validation::GroupKey;
+use decisions::allocation::groups::validation::GroupKey;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::refusal::Refusal;
+use decisions::outage::OutageCause;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -24,6 +25,8 @@ type FloatGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
 type Labels<const N: usize> = [(&'static str, String); N];
 
 const MAX_OUT_OF_SCOPE_SERIES: usize = 100;
+/// The limit for each metric that names Services or their namespaces, because users can create any number of those.
+const MAX_TEAM_SERIES: usize = 1000;
 
 /// The values that [`Refusal::metric_label`] can return for a ServiceGroup that exists.
 const REJECTION_REASONS: [&str; 8] = [
@@ -64,7 +67,8 @@ pub struct AllocatorMetrics {
     /// Counts the Pods on dead nodes that were marked as not ready.
     pub pods_marked: Counter,
     pub(crate) unannounced: FaultGauges<1>,
-    pub(crate) services_down: FaultGauges<3>,
+    services_down: FaultGauges<4>,
+    services_pending: FaultGauges<2>,
     pub(crate) service_problems: FaultGauges<1>,
     pub(crate) groups_not_ready: FaultGauges<2>,
     pub(crate) lbnodeagents_not_ready: FaultGauges<2>,
@@ -75,6 +79,8 @@ pub struct AllocatorMetrics {
     in_use: Family<Labels<1>, FloatGauge>,
     used: Family<Labels<2>, FloatGauge>,
     free: Family<Labels<2>, FloatGauge>,
+    namespace_used: Family<Labels<3>, Gauge>,
+    namespace_limit: Family<Labels<1>, Gauge>,
     rejected: Family<Labels<2>, Counter>,
     multi_pool: Family<Labels<1>, Counter>,
     multi_pool_partial: Family<Labels<1>, Counter>,
@@ -97,6 +103,10 @@ impl AllocatorMetrics {
         pool.register("addresses_in_use", "Addresses in use", self.in_use.clone());
         pool.register("used", "Addresses in use, by family", self.used.clone());
         pool.register("free", "Addresses free, by family", self.free.clone());
+        let help = "Addresses that a namespace holds from a pool with maxAddressesPerNamespace, by family";
+        pool.register("namespace_used", help, self.namespace_used.clone());
+        let help = "The pool's maxAddressesPerNamespace";
+        pool.register("namespace_limit", help, self.namespace_limit.clone());
         let help = "Rejected requests for an address, by reason";
         pool.register("allocation_rejected", help, self.rejected.clone());
         let help = "Multi-pool Services that got addresses";
@@ -156,8 +166,11 @@ impl AllocatorMetrics {
     fn register_faults(&self, allocator: &mut Registry) {
         let help = "Addresses of Services that no node announces, by reason";
         allocator.register("addresses_unannounced", help, self.unannounced.0.clone());
-        let help = "1 for each Service that has ready endpoints and has worked before, but has no working VIP";
+        let help =
+            "1 for each Service that has ready endpoints and has worked before, but is down in at least one family";
         allocator.register("service_down", help, self.services_down.0.clone());
+        let help = "1 for each pending Service that has no address";
+        allocator.register("service_pending", help, self.services_pending.0.clone());
         let help = "Services with a problem other than a missing or unannounced address, by reason";
         allocator.register("service_problems", help, self.service_problems.0.clone());
 
@@ -200,6 +213,49 @@ impl AllocatorMetrics {
         let labels = [("pool", name.to_owned())];
         self.in_use.get_or_create(&labels).set(in_use);
         self.size.get_or_create(&labels).set(size);
+        if let Some(limit) = group.namespace_limit {
+            self.namespace_limit.get_or_create(&labels).set(limit.into());
+        }
+    }
+
+    /// Exports each namespace's usage of the groups with a limit. If there are too many series, those with the most
+    /// room are left out.
+    pub(crate) fn set_namespace_usage(&self, ledger: &Ledger) {
+        let usage = ledger.limited_usage().filter_map(|(key, used)| {
+            let limit = i64::from(ledger.group(&key.1)?.namespace_limit?);
+            let used = gauge_value(used);
+            Some((limit - used, key, used))
+        });
+        let mut usage: Vec<_> = usage.collect();
+        usage.sort_unstable();
+
+        self.namespace_used.clear();
+        for (_, (namespace, pool, family), used) in usage.into_iter().take(MAX_TEAM_SERIES) {
+            let labels = [
+                ("pool", pool.to_string()),
+                ("family", family.to_string()),
+                ("service_namespace", namespace.to_string()),
+            ];
+            self.namespace_used.get_or_create(&labels).set(used);
+        }
+    }
+
+    pub(crate) fn set_services_down<'a>(&self, down: impl Iterator<Item = (&'a ServiceKey, OutageCause)>) {
+        let series = take_fairly(down).map(|([namespace, name], cause)| {
+            let family = cause.family.map(|family| family.to_string());
+            [
+                namespace,
+                name,
+                ("reason", cause.reason.to_owned()),
+                ("family", family.unwrap_or_default()),
+            ]
+        });
+        self.services_down.set_counts(series);
+    }
+
+    pub(crate) fn set_services_pending<'a>(&self, pending: impl Iterator<Item = &'a ServiceKey>) {
+        let series = take_fairly(pending.map(|key| (key, ())));
+        self.services_pending.set_counts(series.map(|(labels, ())| labels));
     }
 
     /// Clears the gauges of all ServiceGroups, and then sets the gauge for each group outside the installation
@@ -221,6 +277,8 @@ impl AllocatorMetrics {
         self.in_use.clear();
         self.used.clear();
         self.free.clear();
+        self.namespace_used.clear();
+        self.namespace_limit.clear();
         self.out_of_scope.clear();
     }
 
@@ -231,6 +289,7 @@ impl AllocatorMetrics {
 
         self.unannounced.0.clear();
         self.services_down.0.clear();
+        self.services_pending.0.clear();
         self.service_problems.0.clear();
         self.groups_not_ready.0.clear();
         self.lbnodeagents_not_ready.0.clear();
@@ -243,7 +302,7 @@ impl AllocatorMetrics {
     /// series by naming groups in Services.
     pub fn record_rejection(&self, refusal: &Refusal, requested_group: Option<&str>) {
         let pool = match refusal.cause() {
-            Refusal::UnknownGroup { .. } => "<unknown>",
+            Refusal::UnknownGroup { .. } | Refusal::NamespaceUnserved { .. } => "<unknown>",
             _ => refusal.group().or(requested_group).unwrap_or("<none>"),
         };
         let labels = rejection_labels(pool, refusal.metric_label());
@@ -276,6 +335,28 @@ impl AllocatorMetrics {
     }
 }
 
+/// Returns the labels of at most [`MAX_TEAM_SERIES`] Services. It takes one from each namespace in turn, so that one
+/// team's Services can't hide another's.
+fn take_fairly<'a, T>(services: impl Iterator<Item = (&'a ServiceKey, T)>) -> impl Iterator<Item = (Labels<2>, T)> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut ranked = Vec::new();
+    for (key, value) in services {
+        let count = counts.entry(&key.namespace).or_default();
+        *count += 1;
+        ranked.push((*count, key, value));
+    }
+    ranked.sort_unstable_by_key(|(rank, key, _)| (*rank, *key));
+
+    // Scrapes add their own `namespace` and `service` labels, so these labels have other names.
+    ranked.into_iter().take(MAX_TEAM_SERIES).map(|(_, key, value)| {
+        let labels = [
+            ("service_namespace", key.namespace.to_string()),
+            ("service_name", key.name.to_string()),
+        ];
+        (labels, value)
+    })
+}
+
 fn rejection_labels(pool: &str, reason: &str) -> Labels<2> {
     [("pool", pool.into()), ("reason", reason.into())]
 }
@@ -299,8 +380,8 @@ const fn to_f64(n: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use crds::{ServiceGroupSpec, ServiceKey};
-    use decisions::allocation::claim::AddressClaim;
+    use crds::ServiceGroupSpec;
+    use decisions::allocation::addresses::claim::AddressClaim;
 
     use super::*;
 

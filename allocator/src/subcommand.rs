@@ -7,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use crds::Parsed;
 use crds::service::{annotation, ingress};
-use decisions::allocation::condition;
+use decisions::allocation::service_status::condition;
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;

@@ -11,9 +11,10 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
+use decisions::allocation::addresses::reserved::NodeAddresses;
 use decisions::allocation::history::AddressHistory;
-use decisions::allocation::lbnodeagent_status::NodeLabels;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::ledger::resting::REST_PERIOD;
+use decisions::allocation::nodes::lbnodeagent_status::NodeLabels;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher::Event;
 use peak_alloc::PeakAlloc;
@@ -28,6 +29,7 @@ static HEAP: PeakAlloc = PeakAlloc;
 /// Larger hash tables resize at a random moment, when deleted entries have filled them.
 const SERVICES_PER_ROUND: u32 = 5;
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_GROWTH_BYTES: usize = 512;
 const MAX_HISTORY_BYTES: usize = 2 << 20;
 
@@ -81,6 +83,11 @@ fn assert_controller_forgets_services() {
 
     let usage = [0..50, 50..100, 100..150, 150..200].map(|rounds| {
         rounds.for_each(|round| churn(&mut cluster, round));
+        // The allocator remembers deleted Services until their addresses have rested.
+        for _ in 0..=REST_PERIOD.as_secs() / REPORT_INTERVAL.as_secs() {
+            report(&mut cluster, "a", json!({}));
+            cluster.run_for(REPORT_INTERVAL);
+        }
         HEAP.current_usage()
     });
     println!("heap bytes after every 250 Services: {usage:?}");

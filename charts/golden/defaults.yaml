@@ -475,10 +475,6 @@ spec:
         helm.sh/chart: purelb-0.12.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
-      annotations:
-        prometheus.io/port: '7472'
-        prometheus.io/scrape: 'true'
-        prometheus.io/scheme: https
     spec:
       serviceAccountName: lbnodeagent
       priorityClassName: system-node-critical
@@ -634,10 +630,6 @@ spec:
         helm.sh/chart: purelb-0.12.0
         component: allocator
         app.kubernetes.io/component: allocator
-      annotations:
-        prometheus.io/port: '7472'
-        prometheus.io/scrape: 'true'
-        prometheus.io/scheme: https
     spec:
       serviceAccountName: allocator
       priorityClassName: system-cluster-critical
@@ -797,7 +789,7 @@ spec:
 ---
 # Source: purelb/templates/admission.yaml
 # The allocator can change these parts of a Service: the status's load balancer and conditions, purelb.io annotations, and external IPAM
-# finalizers. Its role allows no spec change.
+# finalizers. Its role allows no spec change. A webhook may add labels, and add or change annotations.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -825,6 +817,14 @@ spec:
       expression: "has(oldObject.metadata.annotations) ? oldObject.metadata.annotations : {}"
     - name: after
       expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
+    - name: labelsBefore
+      expression: "has(oldObject.metadata.labels) ? oldObject.metadata.labels : {}"
+    - name: labelsAfter
+      expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
+    - name: granting
+      expression: >-
+        (variables.after.filter(key, !(key in variables.before && variables.before[key] == variables.after[key])) +
+        variables.labelsAfter.filter(key, !(key in variables.labelsBefore))).filter(key, key.matches('^(external-dns[.]|tailscale[.]com/|(service[.]cilium[.]io/|io[.]cilium/)(global|shared)|service[.]kubernetes[.]io/(service-proxy-name|headless)|service[.]beta[.]kubernetes[.]io/load-balancer-source|kubernetes[.]io/service-account|replicator[.]|reflector[.]|meta[.]helm[.]sh/|argocd[.]argoproj[.]io/(secret-type|tracking-id))'))
     - name: specBefore
       expression: "has(oldObject.spec) ? dyn(oldObject.spec) : dyn({})"
     - name: specAfter
@@ -845,12 +845,12 @@ spec:
         variables.statusBefore.filter(field, !(field in variables.statusAfter))).filter(field,
         !(field in ['loadBalancer', 'conditions']))
   validations:
+    - expression: size(variables.granting) == 0
+      messageExpression: "'the allocator may not set ' + variables.granting.join(', ') + '. If a webhook adds it, set it on the Service itself'"
+    - expression: variables.before.all(key, key.startsWith('purelb.io/') || key in variables.after)
+      message: the allocator may remove annotations of purelb.io only
     - expression: >-
-        variables.after.all(key, key.startsWith('purelb.io/') || (key in variables.before && variables.before[key] == variables.after[key]))
-        && variables.before.all(key, key.startsWith('purelb.io/') || key in variables.after)
-      message: the allocator may change annotations of purelb.io only
-    - expression: >-
-        (has(object.metadata.labels) ? object.metadata.labels : {}) == (has(oldObject.metadata.labels) ? oldObject.metadata.labels : {}) &&
+        variables.labelsBefore.all(key, key in variables.labelsAfter && variables.labelsAfter[key] == variables.labelsBefore[key]) &&
         (has(object.metadata.ownerReferences) ? object.metadata.ownerReferences : []) ==
         (has(oldObject.metadata.ownerReferences) ? oldObject.metadata.ownerReferences : [])
       message: the allocator may not change labels or owners
@@ -937,10 +937,11 @@ spec:
     - expression: >-
         request.operation == 'CREATE' && object.metadata.name == 'purelb-memberlist' && object.type == 'Opaque' &&
         has(object.data) && size(object.data) == 1 && 'secretkey' in object.data &&
-        !has(object.metadata.labels) && !has(object.metadata.annotations) && !has(object.metadata.ownerReferences) &&
-        !has(object.metadata.finalizers)
+        !has(object.metadata.ownerReferences) && !has(object.metadata.finalizers) && object.metadata.?labels.?owner.orValue('') != 'helm' &&
+        [object.metadata.?labels.orValue({}), object.metadata.?annotations.orValue({})].all(keys,
+        !keys.exists(key, key.matches('^(external-dns[.]|tailscale[.]com/|(service[.]cilium[.]io/|io[.]cilium/)(global|shared)|service[.]kubernetes[.]io/(service-proxy-name|headless)|service[.]beta[.]kubernetes[.]io/load-balancer-source|kubernetes[.]io/service-account|replicator[.]|reflector[.]|meta[.]helm[.]sh/|argocd[.]argoproj[.]io/(secret-type|tracking-id))')))
       reason: Forbidden
-      message: the allocator may create one Secret only, purelb-memberlist with the gossip key and without labels or annotations
+      message: the allocator may create one Secret only, purelb-memberlist with the gossip key and without labels or annotations that grant access
 ---
 # Source: purelb/templates/admission.yaml
 # An agent writes the LBNode of its own node only. The token of a Pod names the node that the Pod runs on (KEP-4193).

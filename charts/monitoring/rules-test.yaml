@@ -32,6 +32,72 @@ tests:
       - {expr: 'count(count_over_time(ALERTS{alertname="PureLBServiceDown", alertstate="pending"}[15m]))', eval_time: 15m, exp_samples: [{value: 1}]}
       - {expr: 'count_over_time(ALERTS{alertname="PureLBServiceDown", alertstate="firing"}[15m])', eval_time: 15m, exp_samples: []}
 
+  - name: the platform is paged once, and only for outages that no other alert or team covers
+    interval: 1m
+    input_series:
+      - {series: 'purelb_allocator_service_down{service_namespace="shop", service_name="own", reason="NoAddress"}', values: '1x20'}
+      - {series: 'purelb_allocator_service_down{service_namespace="shop", service_name="taken", reason="HeldByAnotherHost"}', values: '1x20'}
+      - {series: 'purelb_allocator_service_down{service_namespace="shop", service_name="web", reason="NoSession"}', values: '_x10 1x10'}
+      - {series: 'purelb_allocator_service_down{service_namespace="hr", service_name="web", reason="NoSession", family="IPv4"}', values: '_x10 1x10'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="PureLBServiceDown", alertstate="firing", namespace="hr", family="IPv4"})', eval_time: 15m, exp_samples: [{value: 1}]}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: PureLBServicesUnreachable, exp_alerts: []}
+      - eval_time: 15m
+        alertname: PureLBServicesUnreachable
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: purelb}
+            exp_annotations:
+              summary: '2 Services are down because of the nodes or the network'
+              description: 'Run kubectl purelb check: it names the Services and the cause, such as lost BGP sessions.'
+
+  - name: a team hears of its pending Service
+    interval: 1m
+    input_series:
+      - {series: 'purelb_allocator_service_pending{namespace="purelb", service_namespace="shop", service_name="third"}', values: '1x30'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: PureLBServicePending, exp_alerts: []}
+      - eval_time: 20m
+        alertname: PureLBServicePending
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, service: third}
+            exp_annotations:
+              summary: 'Service shop/third has been waiting for an address for 15 minutes'
+              description: 'Run kubectl purelb explain third -n shop, or kubectl describe service: it gives the cause.'
+
+  - name: scrapes that have never worked are no missing leader
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", instance="a"}', values: '0x10'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: PureLBNoLeader, exp_alerts: []}
+      - eval_time: 5m
+        alertname: PureLBAllocatorUnreachable
+        exp_alerts: &allocator-is-unreachable
+          - exp_labels: {severity: critical, namespace: purelb}
+            exp_annotations:
+              summary: 'Prometheus cannot scrape the allocator: it is down, or the scrape is misconfigured'
+              description: 'Check the Pods of the allocator Deployment. If they are running, read the error on the Targets page of Prometheus: the scrape needs HTTPS and a token.'
+
+  - name: a failed scrape of the leader is no missing leader, and ends when another one leads
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", instance="a"}', values: '1x5 0x20'}
+      - {series: 'purelb_allocator_leading{job="pods", instance="a"}', values: '1x5 stale'}
+      - {series: 'purelb_allocator_leading{job="pods", instance="b"}', values: '0x15 1x10'}
+    alert_rule_test:
+      - {eval_time: 12m, alertname: PureLBNoLeader, exp_alerts: []}
+      - {eval_time: 12m, alertname: PureLBAllocatorUnreachable, exp_alerts: *allocator-is-unreachable}
+      - {eval_time: 20m, alertname: PureLBAllocatorUnreachable, exp_alerts: []}
+
+  - name: a missing leader is reported while a scrape fails now and then
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", instance="a"}', values: '1 0 1 0 1 0 1 0 1 0 1'}
+      - {series: 'purelb_allocator_leading{job="pods", instance="a"}', values: '0 stale 0 stale 0 stale 0 stale 0 stale 0'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: PureLBAllocatorUnreachable, exp_alerts: *allocator-is-unreachable}
+
   - name: a pool of ten with nine addresses in use is not nearly full, one with ten is
     interval: 1m
     input_series:

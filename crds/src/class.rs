@@ -15,14 +15,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::annotations::LOAD_BALANCER_CLASSES;
-use crate::record;
-use crate::selector;
+use crate::record::NAMESPACE_SEPARATOR;
+pub use crate::record::SERVED;
 use crate::service::{has_foreign_class, is_load_balancer};
-
-/// The Service condition that records which Bellwether installation serves a Service with a custom load-balancer class.
-pub const SERVED: &str = "purelb.io/Served";
-/// Separates the class from the namespace in the [`SERVED`] condition's message.
-const NAMESPACE_SEPARATOR: &str = " by the installation in namespace ";
+use crate::{record, selector};
 
 /// The error for a string that isn't a valid load-balancer class name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -132,8 +128,7 @@ pub fn condition(service: &Service, namespace: &str, now: Timestamp) -> Option<C
 /// If the Service's type is no longer LoadBalancer, the class isn't compared, and the result identifies the
 /// installation that served the Service last.
 pub fn serving_namespace(service: &Service) -> Option<&str> {
-    let served = record::condition(service, SERVED).filter(|served| served.status == "True")?;
-    let (class, namespace) = served.message.split_once(NAMESPACE_SEPARATOR)?;
+    let (class, namespace) = record::ServiceRecord::read(service).served_class()?;
     (!is_load_balancer(service) || of(service) == Some(class)).then_some(namespace)
 }
 
@@ -145,8 +140,9 @@ pub fn is_ignored_by_agents(service: &Service, namespace: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     fn service(type_: &str, class: Option<&str>) -> Service {
         serde_json::from_value(json!({"spec": {"type": type_, "loadBalancerClass": class}})).unwrap()

@@ -13,8 +13,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 
-use crate::legacy_text;
-use crate::record::{self, Owners};
+use crate::status_conditions::{conditions, updated_condition};
 
 /// The Service condition that is `True` while a VIP isn't announced because another host uses the address.
 pub const CONDITION: &str = "purelb.io/AddressConflict";
@@ -70,25 +69,6 @@ pub struct Conflict {
     pub node: String,
 }
 
-/// Returns the Service's address conflicts, keyed by VIP. Malformed entries are skipped. The conflicts are read from
-/// the Service's status, because the Service's author could forge the annotation.
-pub fn read(service: &Service) -> BTreeMap<IpAddr, Conflict> {
-    let Some(reported) = record::condition(service, CONDITION).filter(|reported| reported.status == "True") else {
-        return BTreeMap::new();
-    };
-    if let Some(owners) = Owners::read(service) {
-        return owners
-            .addresses
-            .iter()
-            .filter_map(|(ip, owner)| Some((*ip, Conflict::parse(&owner.node, owner.foreign_host.as_ref()?)?)))
-            .collect();
-    }
-
-    legacy_text::parse_conflicts(&reported.message)
-        .filter_map(|(ip, node, mac)| Some((ip, Conflict::parse(node, mac)?)))
-        .collect()
-}
-
 /// Formats the value of the `purelb.io/address-conflict` annotation. Returns `None` if there are no conflicts.
 pub fn annotation_value(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String> {
     let entries: Vec<String> = conflicts
@@ -102,9 +82,8 @@ pub fn annotation_value(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String
 /// conflict, the condition's `lastTransitionTime` is preserved.
 pub fn condition(service: &Service, conflicts: &BTreeMap<IpAddr, Conflict>, now: Timestamp) -> Option<Condition> {
     let sentences: Vec<String> = conflicts.iter().map(|(ip, conflict)| conflict.message(*ip)).collect();
-    let existing = record::conditions(service);
-    (!sentences.is_empty())
-        .then(|| record::updated_condition(existing, CONDITION, true, REASON, sentences.join("; "), now))
+    let existing = conditions(service);
+    (!sentences.is_empty()).then(|| updated_condition(existing, CONDITION, true, REASON, sentences.join("; "), now))
 }
 
 impl Conflict {
@@ -118,7 +97,7 @@ impl Conflict {
         )
     }
 
-    fn parse(node: &str, mac: &str) -> Option<Self> {
+    pub(crate) fn parse(node: &str, mac: &str) -> Option<Self> {
         Some(Self {
             mac: mac.parse().ok()?,
             node: node.to_owned(),
@@ -128,8 +107,14 @@ impl Conflict {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
+    use crate::record;
+
+    fn read(service: &Service) -> BTreeMap<IpAddr, Conflict> {
+        record::ServiceRecord::read(service).conflicts()
+    }
 
     fn service(message: &str) -> Service {
         serde_json::from_value(json!({
@@ -160,7 +145,7 @@ mod tests {
         let reported = condition(&before, &conflicts, Timestamp::now()).unwrap();
         assert_eq!(
             reported.last_transition_time,
-            record::conditions(&before)[1].last_transition_time
+            conditions(&before)[1].last_transition_time
         );
         assert!(
             reported.message.contains("the host 02:00:00:00:00:01 has it"),

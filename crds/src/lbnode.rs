@@ -10,6 +10,7 @@
 #![allow(clippy::duplicated_attributes, reason = "two columns may have one type")]
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -18,10 +19,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-pub use crate::legacy_text::QUERIES_OFF_CAUSE;
-use crate::legacy_text::{self, PROBLEM_SEPARATOR};
 use crate::limits;
-use crate::problem::NodeProblem;
+use crate::problem::{NodeProblem, ProblemSource};
 
 /// Maximum number of VIPs in each of an LBNode's lists, such as `announcing` or `conflicts`.
 pub const MAX_VIPS: usize = limits::LISTED_VIPS.max;
@@ -40,6 +39,8 @@ pub const MAX_OUTDATED_PEERS: usize = 8;
 pub const MAX_TEXT_BYTES: usize = 512;
 /// Maximum length in bytes of [`LBNodeStatus::problem`], which joins all of a node's problem messages.
 pub const MAX_PROBLEM_BYTES: usize = 1000;
+/// Separates the individual messages in [`LBNodeStatus::problem`].
+const PROBLEM_SEPARATOR: &str = ". Also: ";
 /// Maximum number of problems that are read from an LBNode. Further problems are ignored.
 const MAX_PROBLEMS: usize = 32;
 /// Interval in seconds at which an agent rewrites its LBNode even if nothing has changed, so that the allocator can
@@ -204,10 +205,16 @@ pub struct LBNodeStatus {
     /// Routing daemon of the node, if the agent can query it.
     pub routing_daemon: Option<RoutingDaemon>,
     /// State of direct server return (DSR) on this node.
-    pub forwarding: Option<ForwardingStatus>,
+    pub forwarding: Option<DsrStatus>,
+    /// Service ports, as `IP:port`, that this node leaves to kube-proxy because a policy or firewall stops DSR.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dsr_fallback_ports: Vec<String>,
     /// Whether a VIP with `externalTrafficPolicy: Local` needs a node with a Pod: `Preferred`, or `Required` while DSR
-    /// fails on this node and for ten minutes afterwards. Absent if the agent is too old to prefer such nodes.
+    /// fails on this node and for ten minutes afterwards.
     pub pod_affinity: Option<String>,
+    /// What the agent tells its peers for VIP elections, apart from its subnets. `kubectl purelb` needs this to predict
+    /// an election.
+    pub election: Option<ElectionInputs>,
     /// True if the node refuses outside clients on a VIP whose Service has `loadBalancerSourceRanges`, but none in the
     /// VIP's IP family. Absent if an eBPF proxy may see the traffic first, or the kernel rejects the port filter.
     #[serde(skip_serializing_if = "is_false")]
@@ -215,7 +222,8 @@ pub struct LBNodeStatus {
     /// Recent VIP moves to this node, newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<VipMove>,
-    /// Key with which `kubectl purelb` reads the agents' state. Remove it before you share this object.
+    /// Key with which `kubectl purelb` reads the agents' state. It changes daily. Remove it before you share this
+    /// object.
     pub state_key: Option<String>,
 }
 
@@ -225,7 +233,10 @@ impl LBNodeStatus {
     pub fn read_problems(&self) -> Vec<NodeProblem> {
         if self.problems.is_empty() {
             let messages = self.problem.iter().flat_map(|text| split_problems(text));
-            return messages.take(MAX_PROBLEMS).map(legacy_text::parse_problem).collect();
+            return messages
+                .take(MAX_PROBLEMS)
+                .map(NodeProblem::from_stored_message)
+                .collect();
         }
         self.problems.iter().take(MAX_PROBLEMS).cloned().collect()
     }
@@ -262,10 +273,39 @@ pub fn split_problems(problem: &str) -> impl Iterator<Item = &str> {
     problem.split(PROBLEM_SEPARATOR)
 }
 
+/// A node's inputs to VIP elections. They describe only this node, so another node's failure doesn't change them.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ElectionInputs {
+    /// The state of DSR and of the routing daemon.
+    #[serde(flatten)]
+    pub flags: ElectionFlags,
+    /// The node's penalty in each subnet in which it is demoted. Nodes with a lower penalty are preferred.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub penalties: BTreeMap<String, u32>,
+}
+
+/// The state of DSR and of the routing daemon, as a node gossips it.
+#[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
+pub struct ElectionFlags {
+    /// True if the node can forward packets to other nodes' Pods, and serve the packets that other nodes forward.
+    pub reaches_pods: bool,
+    /// True while DSR fails on the node, and for ten minutes afterwards.
+    pub dsr_failed: bool,
+    /// True if the agent finds no routing daemon.
+    pub no_routing_daemon: bool,
+    /// True if the routing daemon advertises none of the node's routed VIPs.
+    pub advertises_nothing: bool,
+    /// True if the routing daemon advertises all of the node's routed VIPs.
+    pub advertises_all: bool,
+}
+
 /// State of direct server return (DSR) on a node.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct ForwardingStatus {
+pub struct DsrStatus {
     /// True if the node uses DSR for new connections.
     pub active: bool,
     /// `On`, `FlowTableFull`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`,
@@ -281,7 +321,7 @@ pub struct ForwardingStatus {
 
 /// Why a node doesn't use direct server return (DSR) for new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ForwardingReason {
+pub enum DsrReason {
     /// The configuration disables DSR.
     Disabled,
     /// DSR has nothing to do yet, for example because there is no VIP or no other node.
@@ -304,7 +344,7 @@ pub enum ForwardingReason {
     ConnectionsFail,
 }
 
-impl ForwardingReason {
+impl DsrReason {
     const ALL: [Self; 9] = [
         Self::Disabled,
         Self::Idle,
@@ -317,7 +357,7 @@ impl ForwardingReason {
         Self::ConnectionsFail,
     ];
 
-    /// Returns the string that represents this reason in [`ForwardingStatus::reason`].
+    /// Returns the string that represents this reason in [`DsrStatus::reason`].
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Disabled => "Disabled",
@@ -332,7 +372,7 @@ impl ForwardingReason {
         }
     }
 
-    /// Parses the value of [`ForwardingStatus::reason`].
+    /// Parses the value of [`DsrStatus::reason`].
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|reason| reason.as_str() == name)
     }
@@ -340,7 +380,7 @@ impl ForwardingReason {
 
 const FLOW_TABLE_FULL_REASON: &str = "FlowTableFull";
 
-impl ForwardingStatus {
+impl DsrStatus {
     /// The status of a node on which DSR is active.
     pub fn active() -> Self {
         Self {
@@ -369,7 +409,7 @@ impl ForwardingStatus {
     }
 
     /// The status of a node on which DSR is off. `cause` explains why to the user, and is truncated if it is too long.
-    pub fn inactive(reason: ForwardingReason, cause: &str) -> Self {
+    pub fn inactive(reason: DsrReason, cause: &str) -> Self {
         Self {
             active: false,
             reason: reason.as_str().to_owned(),
@@ -379,14 +419,14 @@ impl ForwardingStatus {
     }
 
     /// Why DSR is off. Returns `None` if DSR is on, or if the reason is unknown because a newer agent wrote it.
-    pub fn known_reason(&self) -> Option<ForwardingReason> {
-        ForwardingReason::from_name(&self.reason)
+    pub fn known_reason(&self) -> Option<DsrReason> {
+        DsrReason::from_name(&self.reason)
     }
 
     /// Whether DSR is off only because its probes or forwarded connections fail. In that case, a ServiceGroup with
     /// `directServerReturn: true` still uses DSR.
     pub fn is_overridable(&self) -> bool {
-        use ForwardingReason::{ConnectionsFail, DscpRewritten, PacketsDropped, StatefulFirewall};
+        use DsrReason::{ConnectionsFail, DscpRewritten, PacketsDropped, StatefulFirewall};
 
         matches!(
             self.known_reason(),
@@ -396,11 +436,11 @@ impl ForwardingStatus {
 
     /// Whether established connections break when a VIP moves to or from this node.
     pub fn moves_break_connections(&self) -> bool {
-        use ForwardingReason::{Disabled, DscpRewritten, KernelRefused, NoKubeProxy, PacketsDropped, StatefulFirewall};
+        use DsrReason::{Disabled, DscpRewritten, KernelRefused, NoKubeProxy, PacketsDropped, StatefulFirewall};
 
         match self.known_reason() {
             Some(NoKubeProxy | KernelRefused | PacketsDropped | StatefulFirewall | DscpRewritten) => true,
-            Some(Disabled) => self.queries_disabled || self.message.ends_with(QUERIES_OFF_CAUSE),
+            Some(Disabled) => self.queries_disabled,
             _ => false,
         }
     }
@@ -408,7 +448,7 @@ impl ForwardingStatus {
     /// Whether DSR is off because of a fault on the node or in the network. It isn't a fault if DSR is disabled or
     /// idle, or if the node has no kube-proxy.
     pub fn is_fault(&self) -> bool {
-        use ForwardingReason::{Disabled, Idle, NoKubeProxy};
+        use DsrReason::{Disabled, Idle, NoKubeProxy};
 
         !self.active && !matches!(self.known_reason(), Some(Disabled | Idle | NoKubeProxy))
     }
@@ -582,6 +622,9 @@ pub struct RoutingDaemon {
     pub problem: Option<String>,
     /// Error in the LBNodeAgent's `spec.bgp`. The daemon keeps its last valid configuration.
     pub configuration_problem: Option<String>,
+    /// Where the cause of that error lies. The agent publishes it in [`LBNodeStatus::problems`].
+    #[serde(skip)]
+    pub problem_source: Option<ProblemSource>,
     /// Number of established BGP sessions out of the total, such as `1/2`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub established: String,
@@ -642,14 +685,14 @@ mod tests {
 
     #[test]
     fn reasons_keep_their_stored_names() {
-        let forwarding = ForwardingReason::ALL.map(|reason| ForwardingStatus::inactive(reason, "").reason);
+        let forwarding = DsrReason::ALL.map(|reason| DsrStatus::inactive(reason, "").reason);
         assert_eq!(
             forwarding.join(" "),
             "Disabled Idle NoKubeProxy KernelRefused TableFull PacketsDropped StatefulFirewall DscpRewritten \
              ConnectionsFail"
         );
-        for reason in ForwardingReason::ALL {
-            assert_eq!(ForwardingStatus::inactive(reason, "").known_reason(), Some(reason));
+        for reason in DsrReason::ALL {
+            assert_eq!(DsrStatus::inactive(reason, "").known_reason(), Some(reason));
         }
 
         let unadvertised = UnadvertisedReason::ALL.map(UnadvertisedReason::as_str);
@@ -659,9 +702,9 @@ mod tests {
     #[test]
     fn unknown_reason_from_newer_agent_is_still_a_fault() {
         let reason = "FromTheFuture".to_owned();
-        let status = ForwardingStatus {
+        let status = DsrStatus {
             reason: reason.clone(),
-            ..ForwardingStatus::default()
+            ..DsrStatus::default()
         };
         assert!(status.is_fault() && !status.is_overridable() && !status.moves_break_connections());
 

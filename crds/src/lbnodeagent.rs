@@ -79,7 +79,7 @@ pub struct LocalConfig {
     #[schemars(length(max = 256))]
     pub local_interface: Option<String>,
     /// Name of the dummy interface for routed addresses. Default: kube-lb0, which becomes dummy-lb0 where Calico would
-    /// adopt a VIP.
+    /// adopt a VIP. If the name is invalid or belongs to an interface for local VIPs, the node uses the default.
     #[schemars(length(max = 15))]
     pub dummy_interface: Option<String>,
     /// Additional interfaces by exact name, tried in order; missing ones are skipped.
@@ -201,6 +201,16 @@ pub const DUMMY_INTERFACE: &str = "kube-lb0";
 /// The interface that takes the place of [`DUMMY_INTERFACE`] where Calico would adopt a VIP as the node IP. Calico skips
 /// names that start with `dummy`.
 pub const CALICO_DUMMY_INTERFACE: &str = "dummy-lb0";
+
+/// Says which names [`is_valid_link_name`] accepts.
+pub const LINK_NAME_ADVICE: &str = "use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux \
+                                    reserves 'all', 'default', '.' and '..'";
+
+/// Whether Linux can create an interface with exactly this name. It would replace `%d` with a number.
+pub fn is_valid_link_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_graphic() && !"/:%".contains(c);
+    (1..=15).contains(&name.len()) && name.chars().all(is_allowed) && !["all", "default", ".", ".."].contains(&name)
+}
 
 impl LocalConfig {
     /// Returns the setting that selects the interfaces for local VIPs: either `default` or a regular expression. The v2

@@ -14,7 +14,6 @@ pub mod event;
 pub mod excess_ports;
 pub mod lbnode;
 pub mod lbnodeagent;
-pub mod legacy_text;
 pub mod limits;
 pub mod manifest;
 pub mod parsed;
@@ -30,6 +29,7 @@ pub mod servicegroup;
 pub mod slim_service;
 pub mod source_ranges;
 pub mod state;
+mod status_conditions;
 #[allow(missing_docs, reason = "shared code of the programs, not part of the API")]
 pub mod store;
 pub mod traffic;

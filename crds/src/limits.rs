@@ -76,6 +76,9 @@ limits! {
         "it can't share an address, and the remaining ports get no direct server return (DSR), bypass or counters";
     EXTERNAL_IPS = 64, "externalIPs", "the last ones aren't reserved";
     STATIC_IPS = 16, "static IPs", "other Services can take the last ones while it waits";
+    SOURCE_RANGES = 256, "loadBalancerSourceRanges", "a hostPort with the same port number can admit other clients";
+    ANNOTATED_RANGES = 256, "ranges in the source ranges annotation",
+        "the last ones admit nobody. Use spec.loadBalancerSourceRanges";
 }
 
 #[cfg(test)]

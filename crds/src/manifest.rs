@@ -7,7 +7,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use kube::CustomResourceExt;
 use serde_json::json;
 
-use crate::lbnodeagent::DUMMY_INTERFACE;
+use crate::lbnodeagent::{DUMMY_INTERFACE, LINK_NAME_ADVICE};
 use crate::pool::AUTO;
 use crate::{LBNode, LBNodeAgent, ServiceGroup};
 
@@ -110,9 +110,27 @@ const POOL_NEEDS_SUBNET_RULE: (&str, &str) = (
     "local.pool and local.subnet must be set together",
 );
 
+/// Accepts the empty string, and the names that [`crate::lbnodeagent::is_valid_link_name`] accepts. It also accepts a
+/// stored name, because before Kubernetes 1.33, a failed rule would block updates to the object's status.
+const LINK_NAME_RULE: &str = "self.matches('^[!-~]*$') && !self.matches('[/:%]') && \
+    !(self in ['all', 'default', '.', '..']) || oldSelf == optional.of(self)";
+
+fn add_dummy_interface_rules(schema: &mut JSONSchemaProps) {
+    for name in ["dummyInterface", "extlbint"] {
+        let message = format!("{name} is not a valid interface name: {LINK_NAME_ADVICE}");
+        if let Some(field) = schema_property(schema, &["spec", "local", name]) {
+            field.x_kubernetes_validations = Some(vec![ValidationRule {
+                optional_old_self: Some(true),
+                ..validation_rule(LINK_NAME_RULE, &message)
+            }]);
+        }
+    }
+}
+
 fn lb_node_agent_crd() -> CustomResourceDefinition {
     let mut definition = LBNodeAgent::crd();
     version_schemas(&mut definition).for_each(normalize_schema);
+    version_schemas(&mut definition).for_each(add_dummy_interface_rules);
 
     add_v1_version(&mut definition);
     set_v1_default(&mut definition, &["spec", "local", "localint"], "default");

@@ -1,5 +1,7 @@
 //! A problem that a node agent reports about its node.
 
+mod legacy_text;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumIter, EnumString};
@@ -9,10 +11,35 @@ use strum::{Display, EnumIter, EnumString};
 #[serde(default)]
 pub struct NodeProblem {
     /// `Configuration`, `Bgp`, `Ipvs`, `KubeProxy`, `PodNetwork`, `CannotServe`, `Calico`, `NodeAddress`, `ClosedPort`,
-    /// `OpenPorts`, `ReplyRouting`, `WatchInterrupted` or `LimitExceeded`.
+    /// `OpenPorts`, `ReplyRouting`, `WatchInterrupted`, `SyncFailed` or `LimitExceeded`.
     pub reason: String,
     /// The problem, its impact and a fix.
     pub message: String,
+    /// Where the cause of a `Configuration` or `Bgp` problem lies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<ProblemSource>,
+}
+
+/// Where the cause of a problem lies.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProblemSource {
+    /// True if an LBNodeAgent must be changed or created.
+    #[serde(rename = "inLBNodeAgent")]
+    pub in_lbnodeagent: bool,
+    /// That LBNodeAgent, as `namespace/name`. If absent, it is the one that the node uses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+}
+
+impl ProblemSource {
+    /// The cause is in the LBNodeAgent `name`, or else in the one that the node uses.
+    pub const fn lbnodeagent(name: Option<String>) -> Self {
+        Self {
+            in_lbnodeagent: true,
+            name,
+        }
+    }
 }
 
 /// The known values of [`NodeProblem::reason`], in the order in which an LBNode lists its problems.
@@ -42,11 +69,37 @@ pub enum ProblemReason {
     ReplyRouting,
     /// The agent can't watch Services or EndpointSlices, so its list of Pods may be outdated.
     WatchInterrupted,
+    /// The agent can't read the node's network state, or can't create the interface for routed VIPs.
+    SyncFailed,
     /// The node exceeds one of the [limits](crate::limits).
     LimitExceeded,
 }
 
 impl NodeProblem {
+    /// Reads a problem from an LBNode that has only `status.problem`. The reason is empty if it can't be inferred.
+    pub(crate) fn from_stored_message(message: &str) -> Self {
+        let reason = legacy_text::parse_reason(message);
+        Self {
+            reason: reason.map(|reason| reason.to_string()).unwrap_or_default(),
+            message: message.to_owned(),
+            source: None,
+        }
+    }
+
+    /// A [`ProblemReason::Configuration`] problem in the LBNodeAgent `name`, or else in the one that the node uses.
+    pub fn in_lbnodeagent(name: Option<String>, message: String) -> Self {
+        Self {
+            source: Some(ProblemSource::lbnodeagent(name)),
+            ..ProblemReason::Configuration.with_message(message)
+        }
+    }
+
+    /// Returns the problem's source, also if the agent that reported the problem didn't publish one.
+    pub fn read_source(&self) -> ProblemSource {
+        let stored = || legacy_text::parse_source(self.known_reason(), &self.message);
+        self.source.clone().unwrap_or_else(stored)
+    }
+
     /// Parses the `reason` field. Returns `None` if the field is empty or unknown, for example because a newer agent
     /// wrote it.
     pub fn known_reason(&self) -> Option<ProblemReason> {
@@ -60,7 +113,13 @@ impl ProblemReason {
         NodeProblem {
             reason: self.to_string(),
             message: message.into(),
+            source: None,
         }
+    }
+
+    /// Builds a [`NodeProblem`] for each of `messages`.
+    pub fn with_messages(self, messages: impl IntoIterator<Item = String>) -> Vec<NodeProblem> {
+        messages.into_iter().map(|message| self.with_message(message)).collect()
     }
 
     /// Returns this reason's `kind` label in the agent's problem metric. Several reasons can share a label.
@@ -74,6 +133,7 @@ impl ProblemReason {
             Self::ClosedPort => "closed-port",
             Self::OpenPorts => "open-ports",
             Self::WatchInterrupted => "watch-interrupted",
+            Self::SyncFailed => "sync-failed",
             Self::LimitExceeded => "limit-exceeded",
         }
     }

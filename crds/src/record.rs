@@ -18,7 +18,11 @@
 //! - [`WAS_ANNOUNCED`] says whether a Service has ever worked, if the other conditions don't show that. Agents don't
 //!   use it.
 //!
-//! Only the allocator writes these conditions. The allocator and the agents ignore any entry that they cannot parse.
+//! Only the allocator writes these conditions, apart from the placeholder owner of `kubectl purelb move`. All programs
+//! read them through [`ServiceRecord`], which ignores any entry that it cannot parse.
+
+mod legacy_text;
+mod reader;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -26,14 +30,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector};
 use k8s_openapi::jiff::Timestamp;
 use kube::core::Selector;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
+pub use self::legacy_text::AnnouncedEntry;
+pub use self::reader::ServiceRecord;
 use crate::Announce;
-use crate::legacy_text::{self, AnnouncedEntry};
+pub use crate::status_conditions::{MAX_RECORD_BYTES, condition, conditions, updated_condition};
 
 /// Condition type that reports whether a Service got the addresses that it requested.
 pub const ALLOCATED: &str = "purelb.io/Allocated";
@@ -52,9 +58,10 @@ pub const FOREIGN_REQUEST: &str = "purelb.io/ForeignRequest";
 /// Condition type that records whether a Service has had a working VIP, so that an outage is still recognised after
 /// the allocator restarts.
 pub const WAS_ANNOUNCED: &str = "purelb.io/WasAnnounced";
-
-/// The API server's limit for a condition's message.
-pub const MAX_RECORD_BYTES: usize = 32 * 1024;
+/// Condition type that records which installation serves a Service with a custom load-balancer class.
+pub const SERVED: &str = "purelb.io/Served";
+/// Separates the class from the namespace in the [`SERVED`] condition's message.
+pub(crate) const NAMESPACE_SEPARATOR: &str = " by the installation in namespace ";
 
 /// A placeholder node name for a VIP that is being migrated from another load balancer. `kubectl purelb move` records
 /// it as the VIP's owner until an agent takes over. Agents then skip the address conflict check, which would otherwise
@@ -72,27 +79,6 @@ pub struct Granted {
 }
 
 impl Granted {
-    /// Parses the Service's [`GRANTED`] condition. Returns `None` if it is missing, isn't `True`, or has no valid
-    /// address.
-    pub fn read(service: &Service) -> Option<Self> {
-        let condition = condition(service, GRANTED).filter(|condition| condition.status == "True")?;
-        let announce = match condition.reason.as_str() {
-            "Local" => Announce::Local,
-            "Remote" => Announce::Remote,
-            _ => Announce::Auto,
-        };
-
-        let entries = condition.message.split(", ").filter_map(|entry| {
-            let (ip, group) = match entry.split_once(" from ") {
-                Some((ip, group)) => (ip, Some(group.to_owned())),
-                None => (entry, None),
-            };
-            Some((ip.parse().ok()?, group))
-        });
-        let addresses: Vec<_> = entries.collect();
-        (!addresses.is_empty()).then_some(Self { announce, addresses })
-    }
-
     /// Whether `ip` is one of the allocated addresses.
     pub fn contains(&self, ip: IpAddr) -> bool {
         self.addresses.iter().any(|(granted_ip, _)| *granted_ip == ip)
@@ -141,18 +127,6 @@ impl Granted {
 pub struct NodeSelectors(pub BTreeMap<String, LabelSelector>);
 
 impl NodeSelectors {
-    /// Parses the Service's [`NODE_SELECTOR`] condition. Returns no selectors if the condition is missing, too long or
-    /// invalid.
-    pub fn read(service: &Service) -> Self {
-        let message = condition(service, NODE_SELECTOR).map(|condition| condition.message.as_str());
-        let message = message.filter(|message| message.len() <= MAX_RECORD_BYTES);
-        Self(
-            message
-                .and_then(|text| serde_json::from_str(text).ok())
-                .unwrap_or_default(),
-        )
-    }
-
     /// Pairs each address in `granted` with its group's selector. Addresses without a valid selector are omitted.
     pub fn by_address(self, granted: &Granted) -> Vec<(IpAddr, Arc<Selector>)> {
         let mut selectors = Vec::new();
@@ -205,27 +179,8 @@ pub enum Announcer {
 }
 
 impl Announced {
-    /// Returns the node and interface that announce each local VIP, according to the Service's status. Falls back to
-    /// parsing the [`ANNOUNCED`] message if the [`OWNERS`] condition is missing or outdated.
-    pub fn owners(service: &Service) -> BTreeMap<IpAddr, (String, String)> {
-        if let Some(owners) = Owners::read(service) {
-            let local = owners
-                .addresses
-                .into_iter()
-                .filter_map(|(ip, owner)| Some((ip, (owner.node, owner.interface?))));
-            return local.collect();
-        }
-
-        let message = condition(service, ANNOUNCED).map_or("", |condition| &condition.message);
-        let entries = legacy_text::parse_announced(message).filter_map(|(ip, entry)| match entry {
-            AnnouncedEntry::Local(node, interface) => Some((ip, (node.to_owned(), interface.to_owned()))),
-            AnnouncedEntry::Routed(_) | AnnouncedEntry::Nobody(_) => None,
-        });
-        entries.collect()
-    }
-
     /// Builds the [`ANNOUNCED`] condition for `service`. Keeps the existing `lastTransitionTime` unless the condition
-    /// changes between `True` and `False`.
+    /// changes between `True` and `False`. The plugin splits the message by VIP for users who can't read LBNodes.
     pub fn condition(&self, service: &Service, now: Timestamp) -> Condition {
         let mut message = String::new();
         let mut reason = "Announced";
@@ -258,13 +213,13 @@ impl Announced {
 /// The elected owner of each of a Service's local VIPs. Stored as JSON in the [`OWNERS`] condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owners {
-    /// Checksum of the [`ANNOUNCED`] condition's message. `kubectl purelb move` writes its [`FOREIGN_OWNER`] only into
-    /// that message, so a mismatch means that `addresses` is outdated. 0.11.0 can't parse the condition without this
-    /// field.
+    /// Checksum of the [`ANNOUNCED`] condition's message. 0.12.0's `kubectl purelb move` writes its [`FOREIGN_OWNER`]
+    /// only into that message, so a mismatch means that `addresses` is outdated. 0.12.0 also can't parse the condition
+    /// without this field.
     checksum: u32,
     /// The elected node for each local VIP.
     pub addresses: BTreeMap<IpAddr, Owner>,
-    /// Addresses that were announced in the past, but that no node announces now.
+    /// Addresses that have worked in the past, but that have no owner now.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     served: BTreeSet<IpAddr>,
 }
@@ -284,21 +239,6 @@ pub struct Owner {
 }
 
 impl Owners {
-    /// Parses the Service's [`OWNERS`] condition. Returns `None` if it is missing, invalid or outdated.
-    pub fn read(service: &Service) -> Option<Self> {
-        let owners: Self = serde_json::from_str(&condition(service, OWNERS)?.message).ok()?;
-        (owners.checksum == checksum(condition(service, ANNOUNCED)?)).then_some(owners)
-    }
-
-    /// Returns the Service's local VIPs that are announced now or were announced in the past.
-    pub fn served(service: &Service) -> BTreeSet<IpAddr> {
-        // Don't verify the checksum. Even an outdated condition correctly lists addresses that were once announced.
-        let owners = condition(service, OWNERS).and_then(|owners| serde_json::from_str::<Self>(&owners.message).ok());
-        let mut served = owners.map(|owners| owners.served).unwrap_or_default();
-        served.extend(Announced::owners(service).into_keys());
-        served
-    }
-
     /// Builds the [`OWNERS`] condition that accompanies the `announced` condition. `served` lists the addresses that
     /// were announced in the past. Returns `None` if both collections are empty.
     pub fn condition(
@@ -326,6 +266,26 @@ impl Owners {
     }
 }
 
+/// The message of the [`FOREIGN_REQUEST`] condition. Later releases must compute the same digests, or an upgrade would
+/// look like an edit.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestRecord {
+    /// The digest of the last settled static IPs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<String>,
+    /// The digest of the last settled pool name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// Digests of the keys and values that lost against the same annotation with another prefix. Removing the winner
+    /// isn't an edit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shadowed: Vec<String>,
+    /// Whether the foreign sharing key has taken effect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sharing: bool,
+}
+
 /// The 32-bit FNV-1a hash of a condition's message.
 fn checksum(condition: &Condition) -> u32 {
     condition
@@ -341,47 +301,12 @@ fn escape_separator(text: &str) -> String {
     text.replace("; ", ", ")
 }
 
-/// Returns a Service's `status.conditions`, or an empty slice if it has none.
-pub fn conditions(service: &Service) -> &[Condition] {
-    let status = service.status.as_ref();
-    status
-        .and_then(|status| status.conditions.as_deref())
-        .unwrap_or_default()
-}
-
-/// Returns the Service's condition with the given type, if any.
-pub fn condition<'a>(service: &'a Service, type_: &str) -> Option<&'a Condition> {
-    conditions(service).iter().find(|condition| condition.type_ == type_)
-}
-
-/// Builds a condition of type `type_`. If `existing` has a condition with the same type and status, its
-/// `lastTransitionTime` is kept. Otherwise the time is set to `now`.
-pub fn updated_condition(
-    existing: &[Condition],
-    type_: &str,
-    is_true: bool,
-    reason: &str,
-    message: String,
-    now: Timestamp,
-) -> Condition {
-    let status = if is_true { "True" } else { "False" };
-    let mut existing = existing.iter();
-    let unchanged = existing.find(|existing| existing.type_ == type_ && existing.status == status);
-    Condition {
-        type_: type_.into(),
-        status: status.into(),
-        reason: reason.into(),
-        message,
-        last_transition_time: unchanged.map_or(Time(now), |existing| existing.last_transition_time.clone()),
-        observed_generation: None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use serde_json::json;
+
+    use super::*;
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -404,7 +329,7 @@ mod tests {
             };
             let service = service_with(&granted.condition(&Service::default(), Timestamp::now()));
 
-            assert_eq!(Granted::read(&service), Some(granted.clone()));
+            assert_eq!(ServiceRecord::read(&service).granted(), Some(granted.clone()));
             assert_eq!(
                 granted.condition(&service, Timestamp::now()),
                 condition(&service, GRANTED).unwrap().clone()
@@ -421,7 +346,7 @@ mod tests {
             "status": {"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}},
         }))
         .unwrap();
-        assert_eq!(Granted::read(&forged), None);
+        assert_eq!(ServiceRecord::read(&forged).granted(), None);
 
         for (type_, is_true, message) in [
             (GRANTED, false, "10.0.0.1 from default"),
@@ -437,7 +362,7 @@ mod tests {
                 message.into(),
                 Timestamp::now(),
             ));
-            assert_eq!(Granted::read(&service), None, "{type_} {message}");
+            assert_eq!(ServiceRecord::read(&service).granted(), None, "{type_} {message}");
         }
     }
 
@@ -489,10 +414,10 @@ mod tests {
             ("True", "PartlyAnnounced")
         );
 
-        let owners = Announced::owners(&service);
+        let owners = ServiceRecord::read(&service).owners();
         assert_eq!(owners.len(), 2);
         assert_eq!(owners[&ip("10.0.0.2")], ("node2.example.org".into(), "a (b)".into()));
-        assert!(Announced::owners(&Service::default()).is_empty());
+        assert!(ServiceRecord::read(&Service::default()).owners().is_empty());
     }
 
     #[test]
@@ -510,15 +435,31 @@ mod tests {
         for (message, expected) in [("any wording", "node1"), ("10.0.0.1 by node2 (eth0)", "node2")] {
             let mut service = Service::default();
             service.status.get_or_insert_default().conditions = Some(vec![announced(message), typed.clone()]);
-            assert_eq!(Announced::owners(&service)[&ip("10.0.0.1")].0, expected);
+            assert_eq!(ServiceRecord::read(&service).owners()[&ip("10.0.0.1")].0, expected);
         }
+    }
+
+    #[test]
+    fn route_is_found_whatever_the_wording() {
+        let routed_since = |is_true, message: &str| {
+            let announced = updated_condition(&[], ANNOUNCED, is_true, "Any", message.into(), Timestamp::UNIX_EPOCH);
+            ServiceRecord::read(&service_with(&announced)).routed_since()
+        };
+
+        assert_eq!(routed_since(true, "all is well"), Some(Timestamp::UNIX_EPOCH));
+        assert_eq!(routed_since(false, "10.9.0.1 has no session"), None);
+
+        // The formats that 0.12.0 and earlier releases stored.
+        assert_eq!(routed_since(true, "10.0.0.1 by node1 (eth0)"), None);
+        assert_eq!(routed_since(false, "10.9.0.1 by nobody: no session"), None);
+        assert!(routed_since(false, "10.9.0.1 routed; fd00::1 by nobody: no session").is_some());
     }
 
     proptest! {
         #[test]
         fn condition_parsers_never_panic(message in ".{0,80}", type_ in "purelb.io/(Granted|Announced)") {
             let service = service_with(&updated_condition(&[], &type_, true, "Local", message, Timestamp::now()));
-            let _ = (Granted::read(&service), Announced::owners(&service));
+            let _ = (ServiceRecord::read(&service).granted(), ServiceRecord::read(&service).owners());
         }
     }
 }

@@ -16,8 +16,8 @@ use serde_with::skip_serializing_none;
 
 use crate::Pool;
 use crate::bgp::RouteAttributes;
-use crate::record::{self, MAX_RECORD_BYTES};
 use crate::servicegroup::Group;
+use crate::status_conditions::{MAX_RECORD_BYTES, conditions, updated_condition};
 
 /// The condition type.
 pub const CONDITION: &str = "purelb.io/Restrictions";
@@ -85,16 +85,6 @@ impl GroupRestrictions {
 }
 
 impl Restrictions {
-    /// Parses the Service's condition. Returns no restrictions if the condition is missing or invalid.
-    pub fn read(service: &Service) -> Self {
-        let message = record::condition(service, CONDITION).map(|condition| &condition.message);
-        Self(
-            message
-                .and_then(|text| serde_json::from_str(text).ok())
-                .unwrap_or_default(),
-        )
-    }
-
     /// Builds the condition, or returns `None` if there is nothing to record. If the `routes` don't fit, they are
     /// recorded as an empty list, which no neighbor matches.
     pub fn condition(mut self, service: &Service, now: Timestamp) -> Option<Condition> {
@@ -106,8 +96,7 @@ impl Restrictions {
         }
 
         let is_recorded = !self.0.is_empty() && message.len() <= MAX_RECORD_BYTES;
-        let conditions = record::conditions(service);
-        is_recorded.then(|| record::updated_condition(conditions, CONDITION, true, "Recorded", message, now))
+        is_recorded.then(|| updated_condition(conditions(service), CONDITION, true, "Recorded", message, now))
     }
 }
 
@@ -116,7 +105,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::ServiceGroupSpec;
+    use crate::{ServiceGroupSpec, record};
 
     /// Records a group for a Service with the address 10.0.0.1, and returns the condition's message and its meaning.
     fn record(spec: Value) -> Option<(String, GroupRestrictions)> {
@@ -129,7 +118,10 @@ mod tests {
         let condition = recorded.condition(&Service::default(), Timestamp::UNIX_EPOCH)?;
 
         let service = serde_json::from_value(json!({"status": {"conditions": [condition]}})).unwrap();
-        Some((condition.message, Restrictions::read(&service).0.remove("a")?))
+        Some((
+            condition.message,
+            record::ServiceRecord::read(&service).restrictions().0.remove("a")?,
+        ))
     }
 
     #[test]

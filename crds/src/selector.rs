@@ -1,6 +1,6 @@
 //! Label selectors in ServiceGroups. The CRD schema rejects most invalid selectors, and [`read`] catches the rest.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 use kube::core::Selector;
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
@@ -13,6 +13,22 @@ const MAX_LABEL_PART_BYTES: usize = 63;
 /// CEL validation rule that rejects an empty selector, which would match everything.
 const NOT_EMPTY_RULE: &str = "(has(self.matchLabels) && size(self.matchLabels) > 0) || (has(self.matchExpressions) && \
     size(self.matchExpressions) > 0)";
+
+/// The label in which the API server repeats a namespace's name.
+pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
+
+/// Returns the selector that matches every namespace. A ServiceGroup's selector must not be empty.
+pub fn all_namespaces_selector() -> LabelSelector {
+    let has_name = LabelSelectorRequirement {
+        key: NAMESPACE_NAME_LABEL.into(),
+        operator: "Exists".into(),
+        values: None,
+    };
+    LabelSelector {
+        match_expressions: Some(vec![has_name]),
+        match_labels: None,
+    }
+}
 
 /// Why a selector is invalid. Each variant names the spec field that contains the selector.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -482,7 +482,7 @@ pub struct Group {
     /// Whether DSR is allowed for the group's VIPs. True unless `directServerReturn` is `false`.
     pub returns_directly: bool,
     /// Whether DSR is used even if probes and connections haven't shown that it works (`directServerReturn: true`).
-    pub forces_forwarding: bool,
+    pub forces_dsr: bool,
     /// Which nodes may announce the group's VIPs, and which are preferred.
     pub nodes: NodeRules,
     /// The interface on which to announce local VIPs: a name, a regular expression, or `default`.
@@ -651,7 +651,7 @@ impl ServiceGroupSpec {
             preempts: self.preempt.unwrap_or(true),
             is_disabled: self.disabled.unwrap_or(false),
             returns_directly: self.direct_server_return.unwrap_or(true),
-            forces_forwarding: self.direct_server_return == Some(true),
+            forces_dsr: self.direct_server_return == Some(true),
             nodes: NodeRules::from_spec(self)?,
             interface: self.local.as_ref().map_or(Ok(None), LocalPools::parse_interface)?,
             ..self.parse_source()?
@@ -785,7 +785,7 @@ impl Group {
             preempts: true,
             is_disabled: false,
             returns_directly: true,
-            forces_forwarding: false,
+            forces_dsr: false,
             nodes: NodeRules::default(),
             interface: None,
             following: PrefixPools::default(),

@@ -271,18 +271,21 @@ fn parse_ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<
     Ok(is_list.then_some(ports))
 }
 
-/// Parses `loadBalancerSourceRanges`, keeping only the first range of each [`RangeKind`].
+/// Parses `loadBalancerSourceRanges` without duplicates. One range more than the limit is kept, so that callers can
+/// tell when it is exceeded. After that, only the first range of each [`RangeKind`] is kept.
 fn parse_source_ranges<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     let mut ranges: Vec<String> = Vec::new();
+    let mut kinds = Vec::new();
     visit_elements(deserializer, |range: String| {
-        let range = range.trim();
-        let range = range
-            .get(..range.floor_char_boundary(MAX_RANGE_BYTES))
-            .unwrap_or_default();
-        if ranges.iter().all(|kept| RangeKind::of(kept) != RangeKind::of(range)) {
+        let range = source_ranges::shorten_range(&range);
+        let kind = RangeKind::of(range);
+        let is_new_kind = !kinds.contains(&kind);
+        kinds.extend(is_new_kind.then_some(kind));
+        if is_new_kind || (ranges.len() <= source_ranges::MAX_RANGES && ranges.iter().all(|kept| kept != range)) {
             ranges.push(range.to_owned());
         }
     })?;
+    ranges.shrink_to_fit();
     Ok(Some(ranges).filter(|ranges| !ranges.is_empty()))
 }
 
@@ -316,8 +319,6 @@ fn visit_elements<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 }
 
 const MAX_PORT_NAME_BYTES: usize = 63;
-/// Longer than any valid source range.
-const MAX_RANGE_BYTES: usize = 64;
 
 #[derive(Deserialize)]
 struct WirePort {
@@ -517,6 +518,9 @@ impl Visitor<'_> for AnnotationValueSeed {
     }
 
     fn visit_str<E>(self, text: &str) -> Result<String, E> {
+        if self.0 == source_ranges::LEGACY_ANNOTATION {
+            return Ok(source_ranges::shorten_annotation(text));
+        }
         Ok(truncate_value(self.0, text))
     }
 }

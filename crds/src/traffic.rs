@@ -2,12 +2,16 @@
 
 use std::iter::Sum;
 use std::ops::Add;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
 use crate::Family;
+
+/// How often an agent reads its counters.
+pub const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Recent traffic on one node.
 #[skip_serializing_none]

@@ -19,7 +19,7 @@ use anyhow::Context;
 use clap::Args;
 use crds::state::PATH;
 use hyper::body::Incoming;
-use hyper::{Method, Request, StatusCode};
+use hyper::{HeaderMap, Method, Request, StatusCode};
 use kube::Client;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -32,12 +32,12 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::http_server::{self, HttpHandler, HttpResponse, Transport, json_response, text_response, typed_response};
 use crate::metrics_auth::{AccessDenial, MetricsAuthorizer};
+use crate::metrics_format::MetricsFormat;
 use crate::state_key::StateKey;
 use crate::state_request::{StateRequestReceiver, StateRequester};
 use crate::tls::self_signed_acceptor;
 
 const METRICS_PATH: &str = "/metrics";
-const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The delay between attempts to bind a port that is in use.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long to keep trying to bind a port that is in use. The kernel only frees a killed process's port after its last
@@ -161,7 +161,7 @@ pub async fn serve_http(
             state_requester,
         }));
         let follows_node_ip = node_ip.is_some() && listen.metrics_address.is_none();
-        tokio::spawn(run_server(listener, follows_node_ip, tls, service));
+        spawn_server_thread(listener, follows_node_ip, tls, service).context("starting the metrics thread")?;
     }
 
     if listen.health_port != 0 {
@@ -191,6 +191,33 @@ pub async fn serve_status(
     let service = HttpService::Status(Box::new(registry), status);
     tokio::spawn(run_server(listener, false, None, service));
     Ok(())
+}
+
+/// Runs a server on its own thread. Anyone can open TLS connections, and their handshakes must not hold up the threads
+/// that move VIPs.
+fn spawn_server_thread(
+    listener: TcpListener,
+    follows_node_ip: bool,
+    tls: Option<TlsAcceptor>,
+    service: HttpService,
+) -> std::io::Result<()> {
+    let listener = listener.into_std()?;
+    let (started_tx, started_rx) = std::sync::mpsc::channel();
+    let serve = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let listener = TcpListener::from_std(listener)?;
+            let _ = started_tx.send(());
+            run_server(listener, follows_node_ip, tls, service).await;
+            Ok(())
+        })
+    };
+
+    let thread = std::thread::Builder::new().name("metrics".into()).spawn(serve)?;
+    if started_rx.recv().is_ok() {
+        return Ok(());
+    }
+    thread.join().unwrap_or_else(|_| Err(ErrorKind::Other.into()))
 }
 
 fn bind_error_message(endpoint: &str, port: u16, variable: &str) -> String {
@@ -238,7 +265,7 @@ impl HttpHandler for HttpService {
             (Self::Metrics(service), "/readyz") => readiness_response(&service.readiness),
             (Self::Health(_) | Self::Status(..), "/healthz") => text_response(StatusCode::OK, "ok\n"),
             (Self::Health(readiness), "/readyz") => readiness_response(readiness),
-            (Self::Status(registry, _), METRICS_PATH) => metrics_response(registry),
+            (Self::Status(registry, _), METRICS_PATH) => metrics_response(registry, request.headers()),
             (Self::Status(_, status), "/readyz") => match &*status.borrow() {
                 Ok(text) => text_response(StatusCode::OK, format!("ready: {text}\n")),
                 Err(text) => text_response(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {text}\n")),
@@ -269,7 +296,7 @@ impl MetricsService {
                 Some(state) => json_response(StatusCode::OK, state),
                 None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the program is busy\n"),
             },
-            _ => metrics_response(&self.registry),
+            _ => metrics_response(&self.registry, request.headers()),
         }
     }
 
@@ -297,10 +324,10 @@ fn readiness_response(readiness: &Readiness) -> HttpResponse {
     }
 }
 
-fn metrics_response(registry: &Registry) -> HttpResponse {
-    let mut text = String::new();
-    match prometheus_client::encoding::text::encode(&mut text, registry) {
-        Ok(()) => typed_response(StatusCode::OK, OPENMETRICS_CONTENT_TYPE, text),
+fn metrics_response(registry: &Registry, headers: &HeaderMap) -> HttpResponse {
+    let format = MetricsFormat::negotiate(headers);
+    match format.encode(registry) {
+        Ok(text) => typed_response(StatusCode::OK, format.content_type(), text),
         Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     }
 }
@@ -356,12 +383,14 @@ async fn rebind_if_address_changed(listener: &TcpListener) -> Option<TcpListener
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::http_server::{HEADER_TIMEOUT, MAX_HEADER_BYTES};
     use std::sync::Mutex;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpSocket, TcpStream};
     use tokio::time::timeout;
+
+    use super::*;
+    use crate::http_server::{HEADER_TIMEOUT, MAX_HEADER_BYTES};
 
     fn unconnected_client() -> Client {
         Client::try_from(kube::Config::new("http://127.0.0.1:1".parse().unwrap())).unwrap()
@@ -439,7 +468,7 @@ mod tests {
 
         let response = http_get(listen.port, "/metrics").await;
         assert!(
-            response.contains("content-type: application/openmetrics-text"),
+            response.contains("content-type: text/plain; version=0.0.4"),
             "{response}"
         );
         assert!(response.contains("\npurelb_k8s_client_updates_total 1\n"), "{response}");
@@ -492,6 +521,27 @@ mod tests {
             let response = http_get(listen.port, path).await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
         }
+    }
+
+    #[tokio::test]
+    async fn metrics_port_does_not_use_the_callers_thread() {
+        use std::io::{Read, Write};
+
+        let listen = listen_flags();
+        let (client, key) = (unconnected_client(), StateKey::default());
+        serve_http(&listen, None, Registry::default(), &client, &key)
+            .await
+            .unwrap();
+
+        // These calls block the only thread of the test's runtime.
+        let mut stream = std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, listen.port)).unwrap();
+        stream.set_read_timeout(Some(HttpService::CONNECTION_TIMEOUT)).unwrap();
+        stream
+            .write_all(b"GET /metrics HTTP/1.1\r\nHost: test\r\n\r\n")
+            .unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
 
     #[tokio::test]
@@ -596,7 +646,7 @@ mod tests {
         }
 
         assert!(http_get(listen.health_port, "/readyz").await.ends_with("ready\n"));
-        assert!(http_get(listen.port, "/metrics").await.ends_with("# EOF\n"));
+        assert!(http_get(listen.port, "/metrics").await.starts_with("HTTP/1.1 200"));
 
         let mut open = 0;
         for stream in &mut held {

@@ -13,6 +13,7 @@ mod http_probe;
 pub mod http_server;
 mod kubeconfig;
 mod metrics_auth;
+mod metrics_format;
 mod now;
 mod paging;
 mod parse_faults;
@@ -26,28 +27,35 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use clap::{Args, ValueEnum};
-use kube::config::Kubeconfig;
-use kube::{Client, Config};
-use tracing_subscriber::layer::{Identity, SubscriberExt};
-use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer, Registry};
-
 pub use api_client::connect;
 pub use api_request::{ApiError, remove_undeclared_field, send_request};
 pub use backoff::{Backoff, RetryDelay, WriteLimiter, WriteReadiness};
+use clap::{Args, ValueEnum};
 pub use error_chain::describe_causes;
 pub use event_recorder::EventRecorder;
 pub use http::{ApiClientMetrics, ListenFlags, Readiness, serve_http, serve_status};
 pub use http_probe::fetch_status_code;
+use kube::config::Kubeconfig;
+use kube::{Client, Config};
 pub use kubeconfig::config_for_context;
 pub use now::Now;
 pub use state_key::StateKey;
 pub use state_request::{StateRequest, StateRequestReceiver};
 pub use timers::Timers;
+use tracing_subscriber::layer::{Identity, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
 pub use watch::{
     WatchSelector, WatchStatus, WatchedKind, spawn_watch, spawn_watch_with_events, spawn_watch_with_status,
 };
+
+/// Registers a list of metrics, each given as a name, a metric and its help text.
+#[macro_export]
+macro_rules! register_metrics {
+    ($registry:ident; $($name:literal, $metric:expr, $help:literal;)+) => {
+        $($registry.register($name, $help, $metric.clone());)+
+    };
+}
 
 /// Flags of both programs.
 #[derive(Args, Clone, Debug)]

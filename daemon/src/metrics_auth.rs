@@ -17,6 +17,8 @@ use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SubjectAccessRe
 use kube::api::{Api, PostParams};
 use kube::{Client, Resource};
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::error_chain::describe_causes;
@@ -107,6 +109,9 @@ impl KnownTokens {
 /// Asks the API server to review tokens, and remembers the authorized ones.
 pub(crate) struct MetricsAuthorizer {
     client: Client,
+    /// The runtime that sends the reviews. A new connection stays on the runtime that opened it, and the program's
+    /// other requests may reuse it, so this must not be the metrics thread.
+    client_runtime: Handle,
     known_tokens: Mutex<KnownTokens>,
     /// When the next unknown token may be reviewed. The lock is the queue.
     next_unknown_review: tokio::sync::Mutex<Instant>,
@@ -114,10 +119,11 @@ pub(crate) struct MetricsAuthorizer {
 }
 
 impl MetricsAuthorizer {
-    /// `client` must not retry by itself.
+    /// `client` must not retry by itself, and must belong to the current runtime.
     pub(crate) fn new(client: Client) -> Self {
         Self {
             client,
+            client_runtime: Handle::current(),
             known_tokens: Mutex::default(),
             next_unknown_review: tokio::sync::Mutex::new(Instant::now()),
             is_failing: AtomicBool::new(false),
@@ -192,7 +198,7 @@ impl MetricsAuthorizer {
             },
             ..TokenReview::default()
         };
-        let status = self.submit_review(&review).await?.status.unwrap_or_default();
+        let status = self.submit_review(review).await?.status.unwrap_or_default();
         let (Some(user), Some(true)) = (status.user, status.authenticated) else {
             return Err(AccessDenial::Unauthenticated);
         };
@@ -201,18 +207,23 @@ impl MetricsAuthorizer {
             spec: access_review(user, &request.path),
             ..SubjectAccessReview::default()
         };
-        let status = self.submit_review(&review).await?.status.unwrap_or_default();
+        let status = self.submit_review(review).await?.status.unwrap_or_default();
         status.allowed.then_some(()).ok_or(AccessDenial::Forbidden)
     }
 
-    async fn submit_review<K>(&self, review: &K) -> Result<K, AccessDenial>
+    async fn submit_review<K>(&self, review: K) -> Result<K, AccessDenial>
     where
-        K: Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,
+        K: Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static,
     {
         let api = Api::all(self.client.clone());
-        let result = match timeout(REQUEST_TIMEOUT, api.create(&PostParams::default(), review)).await {
-            Ok(result) => result.map_err(|error| describe_causes(&error)),
-            Err(_) => Err(format!("no answer within {REQUEST_TIMEOUT:?}")),
+        // Dropping the set cancels the request.
+        let mut request = JoinSet::new();
+        let create = async move { api.create(&PostParams::default(), &review).await };
+        request.spawn_on(create, &self.client_runtime);
+
+        let result = match timeout(REQUEST_TIMEOUT, request.join_next()).await {
+            Ok(Some(Ok(result))) => result.map_err(|error| describe_causes(&error)),
+            _ => Err(format!("no answer within {REQUEST_TIMEOUT:?}")),
         };
 
         let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);

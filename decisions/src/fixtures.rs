@@ -8,7 +8,7 @@ use crds::{Family, ServiceGroupSpec, ServiceKey};
 use kube::runtime::watcher;
 use serde::de::DeserializeOwned;
 
-use crate::allocation::claim::{AddressClaim, PortSet, ServicePort, SharingRules};
+use crate::allocation::addresses::claim::{AddressClaim, PortSet, ServicePort, SharingRules};
 use crate::allocation::request::AddressRequest;
 
 pub(crate) fn ip(text: &str) -> IpAddr {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
 use crds::AddressRange;
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::service::{annotation, ingress, is_load_balancer};
 use crds::{ServiceKey, annotations};
 use k8s_openapi::api::core::v1::Service;
@@ -33,7 +33,9 @@ pub fn check_allocations<'a>(
             .collect();
 
         for ip in ingress(service) {
-            let is_recorded = Granted::read(service).is_some_and(|granted| granted.contains(ip));
+            let is_recorded = ServiceRecord::read(service)
+                .granted()
+                .is_some_and(|granted| granted.contains(ip));
             ensure!(is_recorded, "{key} has {ip}, and no record says so");
             ensure!(
                 pools.iter().any(|pool| pool.contains(ip)),

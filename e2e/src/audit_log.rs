@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::artifact_paths::target_dir;
-use crate::product_launcher::NAMESPACE;
+use crate::names::NAMESPACE;
 
 /// The `ServiceAccounts` of the product: its two workloads, and the chart's hooks.
 const SERVICE_ACCOUNTS: [&str; 4] = ["allocator", "lbnodeagent", "purelb-crds", "purelb-test"];

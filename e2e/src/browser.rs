@@ -187,6 +187,14 @@ impl Browser {
         Ok(())
     }
 
+    /// Reloads the page, and waits until the old one is gone.
+    pub async fn reload(&mut self) -> Result<()> {
+        self.evaluate("window.isOldPage = true").await?;
+        self.call_devtools("Page.reload", json!({})).await?;
+        self.wait_for("!window.isOldPage && document.readyState === 'complete'")
+            .await
+    }
+
     /// The value of an expression in the page; a promise is waited for.
     pub async fn evaluate(&mut self, expression: &str) -> Result<Value> {
         let parameters = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});

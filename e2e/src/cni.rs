@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::artifact_paths::cni_dir;
 use crate::lab::Lab;
-use crate::net::LabNode;
+use crate::net::{CniPlugin, LabNode};
 use crate::process::CommandSpec;
 use crate::wait::wait_until;
 
@@ -28,18 +28,6 @@ const REFERENCE_PLUGINS_DIR: &str = "/usr/lib/cni";
 
 /// Cilium compiles and loads BPF programs for a Pod, which takes minutes on a busy machine.
 const ATTACH_TIMEOUT: Duration = Duration::from_mins(10);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CniPlugin {
-    /// Cilium with VXLAN and its BGP control plane. In a lab without kube-proxy it has `kubeProxyReplacement=true`.
-    Cilium,
-    /// Cilium with native routing, Maglev and DSR, for a lab without kube-proxy.
-    CiliumDsr,
-    /// Cilium with VXLAN and L2 announcements, for a lab without kube-proxy.
-    CiliumL2,
-    /// Flannel with VXLAN.
-    Flannel,
-}
 
 impl CniPlugin {
     const fn name(self) -> &'static str {

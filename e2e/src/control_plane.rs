@@ -1,32 +1,28 @@
-//! etcd, kube-apiserver, kube-controller-manager and the kube-proxies, and the credentials for them.
+//! etcd, kube-apiserver, kube-controller-manager and the kube-proxies.
 //!
 //! In a lab with kubelets, the control plane runs on the first node and ends with the lab. Other labs share one: see
 //! `shared_api_server`. Credentials are under the lab's private `/run/lab`.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use k8s_openapi::api::core::v1::{Node as NodeObject, NodeAddress, NodeCondition, NodeSpec, NodeStatus, Taint};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{ObjectMeta, PostParams};
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Api, Client, Config};
-use serde_json::{Value, json};
+use kube::{Api, Client};
+use serde_json::json;
 
-use crate::audit_log;
+use crate::credentials::{ClusterAccess, ServerCredentials, certificate_kubeconfig};
 use crate::lab::{Lab, ProxyMode};
-use crate::metrics_client::METRICS_TOKEN;
+use crate::names::LAB_DIR;
 use crate::net::{IpFamilies, LabNode};
-use crate::pki::{CertificateAuthority, generate_key_pair};
 use crate::process::CommandSpec;
 use crate::shared_api_server::SharedApiServer;
 use crate::wait::wait_until;
 
-/// The private directory of keys, certificates, kubeconfigs and etcd's data.
-pub(crate) const LAB_DIR: &str = "/run/lab";
 /// The networks of the Services, with room for as many as `make bench-scale` is asked for.
 const SERVICE_NETWORKS: &str = "10.188.0.0/16,fd00:10:188::/112";
 /// The networks of all Pods.
@@ -44,76 +40,6 @@ fn networks_in_use(lab: &Lab, networks: &str) -> String {
     lab.options().families.select([ipv4, ipv6]).join(",")
 }
 
-/// Address and credentials for the API server.
-#[derive(Clone)]
-pub(crate) struct ClusterAccess {
-    /// The certificate authority's certificate, in PEM.
-    ca_certificate: String,
-    server_ip: IpAddr,
-    /// The administrator's kubeconfig, inside the lab's mount namespace.
-    pub(crate) admin_kubeconfig: String,
-    /// A client with the administrator's rights.
-    pub(crate) client: Client,
-}
-
-impl ClusterAccess {
-    /// A kubeconfig for the holder of a bearer token.
-    pub(crate) fn token_kubeconfig(&self, user: &str, token: &str) -> Value {
-        kubeconfig(self.server_ip, &self.ca_certificate, user, &json!({ "token": token }))
-    }
-}
-
-/// Certificates and keys of a cluster's API server.
-pub(crate) struct ServerCredentials {
-    server_ip: IpAddr,
-    authority: CertificateAuthority,
-    /// The key pair of ServiceAccounts' tokens, private and public.
-    service_account_keys: (String, String),
-}
-
-impl ServerCredentials {
-    pub(crate) fn new(lab: &Lab) -> Result<Self> {
-        Ok(Self {
-            server_ip: api_server_ip(lab),
-            authority: CertificateAuthority::new()?,
-            service_account_keys: generate_key_pair()?,
-        })
-    }
-
-    /// Writes what the API server and the controllers need, and what a lab's other programs have in common with them.
-    pub(crate) fn write_files(&self, to_host_path: impl Fn(&str) -> PathBuf) -> Result<()> {
-        let names = [
-            &self.server_ip.to_string(),
-            "127.0.0.1",
-            "10.188.0.1",
-            "kubernetes",
-            "kubernetes.default.svc",
-        ];
-        let server = self.authority.issue_server("kube-apiserver", &names)?;
-        // All controllers with one credential, rather than a ServiceAccount each, which would cost start-up time.
-        let controllers = certificate_kubeconfig(self, "system:kube-controller-manager", Some("system:masters"))?;
-
-        for (name, text) in [
-            ("ca.crt", &self.authority.certificate()),
-            ("ca.key", &self.authority.key()),
-            ("server.crt", &server.certificate),
-            ("server.key", &server.key),
-            ("service-accounts.key", &self.service_account_keys.0),
-            ("service-accounts.pub", &self.service_account_keys.1),
-            (
-                "tokens.csv",
-                &format!("{METRICS_TOKEN},scraper,scraper,system:monitoring\n"),
-            ),
-            ("audit.json", &audit_log::audit_policy().to_string()),
-            ("kube-controller-manager.kubeconfig", &controllers),
-        ] {
-            let path = to_host_path(&format!("{LAB_DIR}/{name}"));
-            std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
-        }
-        Ok(())
-    }
-}
-
 /// Writes the credentials, starts the programs, waits until the API server is ready and registers the nodes.
 pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> {
     let nodes = lab.nodes();
@@ -121,9 +47,9 @@ pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> 
 
     // The API server must reach the kubelets, so a lab with kubelets needs its own.
     let (mut shared, dedicated) = if lab.options().dedicated_api_server || lab.options().kubelets {
-        (None, Some(ServerCredentials::new(lab)?))
+        (None, Some(new_credentials(lab)?))
     } else {
-        (Some(SharedApiServer::acquire(lab)?), None)
+        (Some(acquire_shared_server(lab)?), None)
     };
     let credentials = dedicated.as_ref().or(shared.as_ref().map(|server| &server.credentials));
     let credentials = credentials.context("one of both")?;
@@ -131,7 +57,7 @@ pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> 
     lab.record_phase("credentials");
 
     if let Some(server) = &shared {
-        server.attach(lab)?;
+        server.attach(&lab.namespaces(&first_node.ns)?)?;
     } else {
         lab.start_required(&first_node.ns, "etcd", &etcd_program(lab))?;
         lab.start_required(
@@ -143,7 +69,7 @@ pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> 
 
     wait_for_api_server(lab, &access.client).await?;
     if let Some(mut server) = shared.take() {
-        server.record_baseline(lab).await?;
+        server.record_baseline(&controller_manager_program(lab)).await?;
         lab.set_api_server(server);
     }
     lab.record_phase("API server");
@@ -173,6 +99,19 @@ pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> 
     Ok(access)
 }
 
+pub(crate) fn new_credentials(lab: &Lab) -> Result<ServerCredentials> {
+    ServerCredentials::new(api_server_ip(lab))
+}
+
+/// Takes an idle server, or starts one.
+fn acquire_shared_server(lab: &Lab) -> Result<SharedApiServer> {
+    if let Some(server) = SharedApiServer::take_idle() {
+        return Ok(server);
+    }
+    let api_server = |audit_log: &Path| api_server_program(lab, audit_log);
+    SharedApiServer::start(new_credentials(lab)?, &etcd_program(lab).single_threaded(), api_server)
+}
+
 async fn wait_for_api_server(lab: &Lab, client: &Client) -> Result<()> {
     wait_until("the API server is ready", Duration::from_mins(3), async || {
         lab.check_processes()?;
@@ -184,6 +123,24 @@ async fn wait_for_api_server(lab: &Lab, client: &Client) -> Result<()> {
 }
 
 impl Lab {
+    /// Whether the node has a kube-proxy that no test has ended.
+    pub(crate) fn has_proxy(&self, node: &LabNode) -> bool {
+        self.has_required_process(&proxy_process_name(node))
+    }
+
+    /// Ends the kube-proxy of a node at once. Its rules stay in the kernel.
+    pub async fn kill_proxy(&self, node: &str) -> Result<()> {
+        let name = proxy_process_name(self.node(node)?);
+        let process = self.take_required_process(&name, |_| true);
+        let process = process.with_context(|| format!("{name} does not run"))?;
+        process.kill().await.map(|_| ())
+    }
+
+    /// Starts the kube-proxy of a node again.
+    pub fn start_proxy(&self, node: &str) -> Result<()> {
+        start_proxy(self, self.node(node)?)
+    }
+
     /// Kills the API server, the controllers and all kube-proxies, as when k3s stops. Needs `dedicated_api_server`.
     pub async fn stop_control_plane(&self) -> Result<()> {
         for name in ["kube-controller-manager", "kube-apiserver"] {
@@ -215,26 +172,13 @@ pub(crate) async fn write_credentials(lab: &Lab, credentials: &ServerCredentials
     credentials.write_files(|path| lab.host_path(path))?;
     write_kubeconfigs(lab, credentials)?;
 
-    let admin_kubeconfig = format!("{LAB_DIR}/admin.kubeconfig");
-    let client = client_from_kubeconfig(&std::fs::read_to_string(lab.host_path(&admin_kubeconfig))?).await?;
-    Ok(ClusterAccess {
-        ca_certificate: credentials.authority.certificate(),
-        server_ip: credentials.server_ip,
-        admin_kubeconfig,
-        client,
-    })
+    let path = format!("{LAB_DIR}/admin.kubeconfig");
+    let text = std::fs::read_to_string(lab.host_path(&path))?;
+    credentials.connect(path, &text).await
 }
 
 fn get_request(path: &str) -> Result<hyper::Request<Vec<u8>>> {
     Ok(hyper::Request::get(path).body(Vec::new())?)
-}
-
-/// A client of the API server with the identity of this kubeconfig, in YAML or JSON.
-pub(crate) async fn client_from_kubeconfig(kubeconfig: &str) -> Result<Client> {
-    let kubeconfig = Kubeconfig::from_yaml(kubeconfig)?;
-    let mut config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-    config.proxy_url = None; // whatever proxy the machine has, it is not in the lab
-    Client::try_from(config).context("a client of the API server")
 }
 
 fn write_kubeconfigs(lab: &Lab, server: &ServerCredentials) -> Result<()> {
@@ -258,37 +202,6 @@ fn write_kubeconfigs(lab: &Lab, server: &ServerCredentials) -> Result<()> {
         write(&format!("kubelet-{}.kubeconfig", node.ns), &kubeconfig)?;
     }
     Ok(())
-}
-
-/// A kubeconfig with a new certificate for a user.
-fn certificate_kubeconfig(server: &ServerCredentials, user: &str, group: Option<&str>) -> Result<String> {
-    let identity = server.authority.issue_client(user, group)?;
-    let credentials = json!({
-        "client-certificate-data": base64(&identity.certificate),
-        "client-key-data": base64(&identity.key),
-    });
-    Ok(kubeconfig(server.server_ip, &server.authority.certificate(), user, &credentials).to_string())
-}
-
-/// A kubeconfig of one cluster, one user and one context. JSON is YAML.
-fn kubeconfig(server_ip: IpAddr, ca_certificate: &str, user: &str, credentials: &Value) -> Value {
-    let url = format!("https://{}", SocketAddr::new(server_ip, 6443));
-    json!({
-        "apiVersion": "v1",
-        "kind": "Config",
-        "clusters": [{
-            "name": "lab",
-            "cluster": {"server": url, "certificate-authority-data": base64(ca_certificate)},
-        }],
-        "users": [{"name": user, "user": credentials}],
-        "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": user}}],
-        "current-context": "lab",
-    })
-}
-
-/// Kubernetes' own type for bytes in JSON does the encoding.
-fn base64(text: &str) -> Value {
-    json!(k8s_openapi::ByteString(text.as_bytes().to_vec()))
 }
 
 pub(crate) fn etcd_program(lab: &Lab) -> CommandSpec {

@@ -10,11 +10,12 @@ use anyhow::{Context, Result};
 use kube::Client;
 use serde_json::{Value, json};
 
-use crate::api_address_fixture::{API_IPV4, API_IPV6, ApiAddressFixture};
 use crate::artifact_paths::{image_archives, workspace_binary};
-use crate::control_plane::{LAB_DIR, client_from_kubeconfig};
+use crate::control_plane_vip_fixture::{API_IPV4, API_IPV6, ControlPlaneVipFixture};
+use crate::credentials::client_from_kubeconfig;
 use crate::kubelets;
 use crate::lab::{Lab, LabOptions};
+use crate::names::LAB_DIR;
 use crate::net::LabNode;
 use crate::sandbox::ROOT;
 
@@ -65,7 +66,7 @@ pub struct KubeadmFixture<'a> {
     pub lab: &'a Lab,
     pub stack: IpStack,
     /// Finds the holder and counts takeovers.
-    pub api_address: ApiAddressFixture<'a>,
+    pub api_address: ControlPlaneVipFixture<'a>,
     pub machines: Vec<Machine<'a>>,
 }
 
@@ -74,7 +75,7 @@ impl<'a> KubeadmFixture<'a> {
     pub fn run(stack: IpStack, test: impl AsyncFnOnce(&KubeadmFixture<'_>) -> Result<()> + Send) -> Result<()> {
         let options = LabOptions {
             kubelets: true,
-            ..ApiAddressFixture::lab_options()
+            ..ControlPlaneVipFixture::lab_options()
         };
         Lab::run(options, async move |lab| {
             let fixture = KubeadmFixture::new(&lab, stack).await?;
@@ -87,7 +88,7 @@ impl<'a> KubeadmFixture<'a> {
     }
 
     async fn new(lab: &'a Lab, stack: IpStack) -> Result<Self> {
-        let api_address = ApiAddressFixture::new(lab, &[]).await?;
+        let api_address = ControlPlaneVipFixture::new(lab, &[]).await?;
         let mut machines = Vec::new();
         for node in lab.nodes() {
             machines.push(Machine::start(lab, node).await?);

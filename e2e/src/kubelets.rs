@@ -13,8 +13,8 @@ use kube::Api;
 use serde_json::{Value, json};
 
 use crate::artifact_paths::image_archives;
-use crate::control_plane::LAB_DIR;
 use crate::lab::Lab;
+use crate::names::LAB_DIR;
 use crate::net::LabNode;
 use crate::process::CommandSpec;
 use crate::sandbox::ROOT;

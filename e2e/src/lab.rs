@@ -1,11 +1,8 @@
-//! The lab: its start, the actions on it, and its cleanup.
+//! The lab: its state, and the actions on it. `lifecycle` starts and ends it.
 
-use std::fmt::{Display, Write as _};
-use std::fs::{File, TryLockError};
+use std::fmt::Display;
 use std::future::Future;
-use std::io::Write as _;
 use std::net::IpAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,18 +16,13 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
-use crate::artifact_paths;
-use crate::audit_log;
-use crate::cni::node_sandbox;
-use crate::control_plane::{self, ClusterAccess, ServerCredentials};
+use crate::credentials::{ClusterAccess, client_from_kubeconfig};
 use crate::http_client::{self, HttpResponse};
-use crate::kubelets;
 use crate::manifest_applier;
-use crate::net::calico::{self, Encapsulation};
+use crate::names::ALLOCATOR_NS;
 use crate::net::{self, IpFamilies, LabNode, PodNetwork, Topology};
-use crate::pod_runner;
 use crate::process::{CommandSpec, Process, ProcessOutput};
-use crate::sandbox::{NamespaceHandles, ROOT, Sandbox, ensure_root};
+use crate::sandbox::{NamespaceHandles, ROOT, Sandbox};
 use crate::shared_api_server::SharedApiServer;
 use crate::wait::wait_until;
 
@@ -77,7 +69,7 @@ pub struct LabOptions {
     /// lab.
     pub dedicated_api_server: bool,
     /// Whether the lab has only its network and credentials. The test starts the control plane, as
-    /// [`crate::api_address_fixture`] does.
+    /// [`crate::control_plane_vip_fixture`] does.
     pub network_only: bool,
     /// Namespaces whose Pods the Pod runner does not start.
     pub ignored_namespaces: Vec<String>,
@@ -140,97 +132,8 @@ struct LabState {
 }
 
 impl Lab {
-    /// Brings a lab up, runs `test` with it and takes it down again.
-    ///
-    /// The test runs on its own thread and tokio runtime, in the lab's root network namespace, so all its connections
-    /// stay in the lab. If it fails or panics, the state of the cluster is added to the logs and their path is printed.
-    /// After a success the logs are removed, unless `E2E_KEEP_LOGS` is set.
-    ///
-    /// ```no_run
-    /// # fn main() -> anyhow::Result<()> {
-    /// e2e::Lab::run(e2e::LabOptions::default(), async |lab| {
-    ///     println!("{}", lab.kubectl(["get", "nodes", "-o", "wide"]).await?);
-    ///     Ok(())
-    /// })
-    /// # }
-    /// ```
-    pub fn run<T: Send>(options: LabOptions, test: impl AsyncFnOnce(Lab) -> Result<T> + Send) -> Result<T> {
-        ensure_root()?;
-        let kubernetes_dir = if options.kubelets {
-            // Build the images before entering the lab, which has no Internet access.
-            artifact_paths::image_archives()?;
-            artifact_paths::kubernetes_dir_with_kubelet()?
-        } else {
-            artifact_paths::kubernetes_dir()?
-        };
-
-        let name = options
-            .name
-            .clone()
-            .unwrap_or_else(|| std::thread::current().name().unwrap_or("lab").to_owned());
-        let log_name = name.replace("::", "-").replace('/', "-");
-
-        // Two labs with kubelets overload two processors and would disturb each other's measurements.
-        let _kubelet_lock = options.kubelets.then(lock_kubelet_labs).transpose()?;
-        let logs = LogDirectory::claim(&log_name)?;
-
-        let started = Instant::now();
-        let thread = std::thread::Builder::new().name(log_name);
-        std::thread::scope(|scope| {
-            let body = || Self::prepare(options, kubernetes_dir, logs.path.clone())?.run_test(test);
-            let outcome = thread.spawn_scoped(scope, body).context("starting a thread")?.join();
-            record_time(&name, started.elapsed());
-            outcome.unwrap_or_else(|panic| resume_unwind(panic))
-        })
-    }
-
-    /// Moves this thread into the lab, runs the test and shuts the lab down.
-    fn run_test<T>(&self, test: impl AsyncFnOnce(Lab) -> Result<T>) -> Result<T> {
-        self.namespaces(ROOT)?.enter_netns()?;
-
-        // Created inside the lab's namespace, so that its threads are there too.
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()?;
-        let outcome = catch_unwind(AssertUnwindSafe(|| {
-            runtime.block_on(async {
-                self.bring_up().await.context("bringing up the lab")?;
-                test(self.clone()).await
-            })
-        }));
-
-        self.shut_down(runtime, !matches!(outcome, Ok(Ok(_))));
-        outcome.unwrap_or_else(|panic| resume_unwind(panic))
-    }
-
-    fn shut_down(&self, runtime: tokio::runtime::Runtime, has_failed: bool) {
-        let mut api_server = self.0.api_server.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(server) = &mut api_server
-            && let Err(error) = server.export_logs(&self.audit_log(), has_failed)
-        {
-            eprintln!("the API server's logs are not among the lab's: {error:#}");
-        }
-        if let Err(error) = audit_log::save_requests(&directory_name(self.log_dir()), &self.audit_log()) {
-            eprintln!("what the product asked of the API server is not kept: {error:#}");
-        }
-
-        if has_failed {
-            runtime.block_on(self.dump_state());
-            eprintln!("the lab's logs are in {}", self.log_dir().display());
-        } else if std::env::var_os("E2E_KEEP_LOGS").is_none() {
-            let _ = std::fs::remove_dir_all(self.log_dir());
-        }
-
-        // Stop the tasks first, so that they log no errors when the lab disappears.
-        runtime.shutdown_background();
-        self.0.sandbox.shut_down();
-        if let Some(Err(error)) = api_server.filter(|_| !has_failed).map(SharedApiServer::release) {
-            eprintln!("an API server is used no more: {error:#}");
-        }
-    }
-
-    fn prepare(options: LabOptions, kubernetes_dir: PathBuf, log_dir: PathBuf) -> Result<Self> {
+    /// Makes the namespaces of a lab in which nothing runs yet.
+    pub(crate) fn prepare(options: LabOptions, kubernetes_dir: PathBuf, log_dir: PathBuf) -> Result<Self> {
         let started = Instant::now();
         let sandbox = Sandbox::start()?;
         let mut nodes = net::lab_nodes(options.topology, options.nodes);
@@ -252,48 +155,6 @@ impl Lab {
             access: OnceLock::new(),
             api_server: Mutex::default(),
         })))
-    }
-
-    async fn bring_up(&self) -> Result<()> {
-        self.record_phase("namespaces");
-
-        let LabOptions { topology, pods, .. } = self.0.options;
-        net::build(&self.0.sandbox, topology, pods, &self.0.nodes).context("wiring up")?;
-        if self.0.options.families == IpFamilies::Ipv6Only {
-            net::remove_ipv4(&self.0.sandbox, &self.0.nodes)?;
-        }
-        if pods == PodNetwork::Calico(Encapsulation::IpIp) {
-            for node in self.nodes() {
-                let name = format!("ipip-{}", node.ns);
-                self.start_required(&node.ns, &name, &calico::ipip_tunnel(node, self.nodes()))?;
-            }
-        }
-        if let PodNetwork::Cni(plugin) = pods {
-            // Report missing programs before anything starts.
-            plugin.directory()?;
-            node_sandbox::create(self).await?;
-        }
-        self.record_phase("wires");
-
-        if self.0.options.network_only {
-            let access = control_plane::write_credentials(self, &ServerCredentials::new(self)?).await?;
-            let _ = self.0.access.set(access);
-            return Ok(());
-        }
-
-        let access = control_plane::start(self, self.0.options.proxy).await?;
-        let _ = self.0.access.set(access);
-
-        if let PodNetwork::Cni(plugin) = pods {
-            plugin.start(self).await.context("starting the CNI plugin")?;
-        }
-        if self.0.options.kubelets {
-            kubelets::start(self).await.context("starting the kubelets")?;
-        } else {
-            pod_runner::start(self)?;
-        }
-        self.record_phase("up");
-        Ok(())
     }
 
     // State.
@@ -495,12 +356,12 @@ impl Lab {
 
     /// A client of the API server with the rights of a `ServiceAccount`.
     pub async fn service_account_client(&self, namespace: &str, name: &str) -> Result<Client> {
-        control_plane::client_from_kubeconfig(&self.service_account_config(namespace, name, None).await?).await
+        client_from_kubeconfig(&self.service_account_config(namespace, name, None).await?).await
     }
 
     /// A client whose token is bound to a node, like that of a Pod on it (KEP-4193).
     pub async fn node_client(&self, namespace: &str, name: &str, node: &str) -> Result<Client> {
-        control_plane::client_from_kubeconfig(&self.service_account_config(namespace, name, Some(node)).await?).await
+        client_from_kubeconfig(&self.service_account_config(namespace, name, Some(node)).await?).await
     }
 
     async fn service_account_config(&self, namespace: &str, name: &str, node: Option<&str>) -> Result<String> {
@@ -597,9 +458,34 @@ impl Lab {
     pub(crate) fn start_program(&self, ns: &str, name: &str, program: &CommandSpec) -> Result<Process> {
         let mut program = program.clone();
         if matches!(self.0.options.pods, PodNetwork::Cni(_)) {
-            program = node_sandbox::in_node_cgroup(self, ns, program);
+            program = self.in_node_cgroup(ns, program);
         }
         program.start(&self.namespaces(ns)?, name, &self.log_file(name))
+    }
+
+    /// The parent of the nodes' control groups in a lab with a CNI plugin. The end of the lab removes it.
+    pub fn cgroup_dir(&self) -> PathBuf {
+        let hybrid = PathBuf::from("/sys/fs/cgroup/unified");
+        let root = if hybrid.exists() {
+            hybrid
+        } else {
+            "/sys/fs/cgroup".into()
+        };
+        root.join(self.sandbox().cgroup_name())
+    }
+
+    /// Wraps a program of the network namespace `ns`, so that it runs in the control group of its node, if it has one.
+    fn in_node_cgroup(&self, ns: &str, program: CommandSpec) -> CommandSpec {
+        let node = match ns.split_once("-pod") {
+            Some((node, _)) => self.node(node).ok(),
+            None if ns == ALLOCATOR_NS => self.nodes().first(),
+            None => self.node(ns).ok(),
+        };
+        let Some(node) = node else { return program };
+
+        let procs = self.cgroup_dir().join(&node.ns).join("cgroup.procs");
+        let join = r#"echo $$ >"$0"; exec "$@""#;
+        program.wrapped_in(&["sh", "-ec", join, &procs.to_string_lossy()])
     }
 
     /// Starts a process whose exit fails the lab.
@@ -617,26 +503,6 @@ impl Lab {
         self.0.options.proxy
     }
 
-    /// Whether the node has a kube-proxy that no test has ended.
-    pub(crate) fn has_proxy(&self, node: &LabNode) -> bool {
-        let name = control_plane::proxy_process_name(node);
-        let processes = self.0.required_processes.lock().unwrap_or_else(PoisonError::into_inner);
-        processes.iter().any(|process| process.name() == name)
-    }
-
-    /// Ends the kube-proxy of a node at once. Its rules stay in the kernel.
-    pub async fn kill_proxy(&self, node: &str) -> Result<()> {
-        let name = control_plane::proxy_process_name(self.node(node)?);
-        let process = self.take_required_process(&name, |_| true);
-        let process = process.with_context(|| format!("{name} does not run"))?;
-        process.kill().await.map(|_| ())
-    }
-
-    /// Starts the kube-proxy of a node again.
-    pub fn start_proxy(&self, node: &str) -> Result<()> {
-        control_plane::start_proxy(self, self.node(node)?)
-    }
-
     /// Fails if etcd, a Kubernetes program or another required process has exited.
     pub fn check_processes(&self) -> Result<()> {
         self.0
@@ -652,6 +518,15 @@ impl Lab {
     /// Uses this API server until the end.
     pub(crate) fn set_api_server(&self, server: SharedApiServer) {
         *self.0.api_server.lock().unwrap_or_else(PoisonError::into_inner) = Some(server);
+    }
+
+    pub(crate) fn take_api_server(&self) -> Option<SharedApiServer> {
+        self.0.api_server.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    pub(crate) fn has_required_process(&self, name: &str) -> bool {
+        let processes = self.0.required_processes.lock().unwrap_or_else(PoisonError::into_inner);
+        processes.iter().any(|process| process.name() == name)
     }
 
     /// Removes a process from the required ones if `predicate` accepts it, so that it may exit or be replaced.
@@ -680,6 +555,14 @@ impl Lab {
         }
     }
 
+    pub(crate) fn set_access(&self, access: ClusterAccess) {
+        let _ = self.0.access.set(access);
+    }
+
+    pub(crate) fn has_access(&self) -> bool {
+        self.0.access.get().is_some()
+    }
+
     fn cluster_access(&self) -> &ClusterAccess {
         self.0.access.get().expect("set before the test gets hold of the lab")
     }
@@ -690,114 +573,5 @@ impl Lab {
         CommandSpec::new(argv)
             .env("KUBECONFIG", self.admin_kubeconfig())
             .env("KUBECACHEDIR", "/run/lab/kubectl")
-    }
-
-    /// Adds the state of the cluster and the kernel to the logs, after a failure.
-    async fn dump_state(&self) {
-        let mut state = String::new();
-        let mut append = |title: String, outcome: Result<ProcessOutput>| {
-            let text = outcome.map_or_else(|error| format!("{error:#}\n"), |output| output.stdout + &output.stderr);
-            let _ = write!(state, "===== {title}\n{text}\n");
-        };
-
-        if self.0.access.get().is_some() {
-            for resources in [
-                "nodes,services,endpointslices,pods",
-                "events",
-                "servicegroups,lbnodeagents,lbnodes",
-            ] {
-                let program = self.kubectl_program(["--request-timeout=5s", "get", resources, "-A", "-o", "wide"]);
-                append(
-                    format!("kubectl get {resources}"),
-                    self.run_program(ROOT, program).await,
-                );
-            }
-        }
-
-        let hosts = self
-            .nodes()
-            .iter()
-            .map(|node| node.ns.as_str())
-            .chain(["router", "client", "outside"]);
-        for ns in hosts {
-            for command in ["addr", "route", "-6 route", "neigh"] {
-                let argv = std::iter::once("ip").chain(command.split(' '));
-                append(format!("{ns}: ip {command}"), self.try_exec(ns, argv).await);
-            }
-        }
-
-        for node in self.nodes() {
-            for command in [
-                "nft list table ip purelb-flows",
-                "nft list table ip6 purelb-flows",
-                "conntrack --dump",
-                "conntrack --dump --family ipv6",
-            ] {
-                append(
-                    format!("{}: {command}", node.ns),
-                    self.try_exec(&node.ns, command.split(' ')).await,
-                );
-            }
-        }
-
-        let _ = std::fs::write(self.0.log_dir.join("state.txt"), state);
-    }
-}
-
-/// Appends a lab's time to the file `E2E_TIMES`, which `e2e/labs` prints.
-fn record_time(name: &str, time: Duration) {
-    let Some(path) = std::env::var_os("E2E_TIMES") else {
-        return;
-    };
-
-    // One write, so that the lines of parallel labs stay whole.
-    let line = format!("{:5} s  {name}\n", time.as_secs());
-    let file = File::options().append(true).open(path);
-    if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes())) {
-        eprintln!("the time of the lab is not recorded: {error}");
-    }
-}
-
-fn directory_name(path: &Path) -> String {
-    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-/// A log directory that no other lab uses, in any process. A lock file beside it reserves it.
-pub(crate) struct LogDirectory {
-    pub(crate) path: PathBuf,
-    _lock: File,
-}
-
-/// Waits until no other lab with kubelets runs. Closing the file releases the lock.
-fn lock_kubelet_labs() -> Result<File> {
-    let base = artifact_paths::log_directory()?;
-    std::fs::create_dir_all(&base).with_context(|| format!("making {}", base.display()))?;
-    let path = base.join(".kubelets.lock");
-    let lock = File::create(&path).with_context(|| format!("making {}", path.display()))?;
-    lock.lock().context("waiting for another lab with kubelets")?;
-    Ok(lock)
-}
-
-impl LogDirectory {
-    pub(crate) fn claim(name: &str) -> Result<Self> {
-        let base = artifact_paths::log_directory()?;
-        std::fs::create_dir_all(&base).with_context(|| format!("making {}", base.display()))?;
-
-        let names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}")));
-        for name in names {
-            let lock = base.join(format!(".{name}.lock"));
-            let lock = File::create(&lock).with_context(|| format!("making {}", lock.display()))?;
-            match lock.try_lock() {
-                Ok(()) => {}
-                Err(TryLockError::WouldBlock) => continue,
-                Err(TryLockError::Error(error)) => return Err(error).context("locking a directory of logs"),
-            }
-
-            let path = base.join(name);
-            let _ = std::fs::remove_dir_all(&path);
-            std::fs::create_dir_all(&path).with_context(|| format!("making {}", path.display()))?;
-            return Ok(Self { path, _lock: lock });
-        }
-        unreachable!("numbers do not end")
     }
 }

@@ -8,11 +8,9 @@ use crds::state::{AgentState, KEY_HEADER, PATH};
 use kube::api::{Api, ListParams};
 
 use crate::lab::Lab;
-use crate::product_launcher::NAMESPACE;
+use crate::names::{METRICS_TOKEN, NAMESPACE};
 use crate::sandbox::ROOT;
 
-/// A static token of the lab's API server. Its user is in the group `system:monitoring`, which may get `/metrics`.
-pub const METRICS_TOKEN: &str = "lab-metrics";
 const METRICS_PORT: u16 = 7472;
 const CURL_HANDSHAKE_FAILED: i32 = 35;
 
@@ -40,7 +38,7 @@ impl Lab {
         serde_json::from_str(&text).context("parsing the state")
     }
 
-    /// Uses plain HTTP if the program has no TLS, as is the default in earlier releases.
+    /// Uses plain HTTP if the program was started without TLS.
     async fn get_protected(&self, ns: &str, host: IpAddr, path: &str, header: &str) -> Result<String> {
         let server = SocketAddr::new(host, METRICS_PORT);
         let url = format!("https://{server}{path}");

@@ -14,7 +14,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result};
 
-use crate::cni::CniPlugin;
 use crate::process::CommandSpec;
 use crate::sandbox::{ROOT, Sandbox};
 
@@ -193,6 +192,18 @@ pub enum PodNetwork {
     Calico(Encapsulation),
     /// By a real CNI plugin. The lab needs a dedicated API server.
     Cni(CniPlugin),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CniPlugin {
+    /// Cilium with VXLAN and its BGP control plane. In a lab without kube-proxy it has `kubeProxyReplacement=true`.
+    Cilium,
+    /// Cilium with native routing, Maglev and DSR, for a lab without kube-proxy.
+    CiliumDsr,
+    /// Cilium with VXLAN and L2 announcements, for a lab without kube-proxy.
+    CiliumL2,
+    /// Flannel with VXLAN.
+    Flannel,
 }
 
 /// The nodes of a lab, the control plane first.

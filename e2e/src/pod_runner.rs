@@ -23,9 +23,8 @@ use kube::{Api, ResourceExt};
 use serde_json::json;
 
 use crate::artifact_paths::workspace_binary;
-use crate::cni::CniPlugin;
 use crate::lab::Lab;
-use crate::net::{LabNode, PodNetwork, calico, run_ip_batch};
+use crate::net::{CniPlugin, LabNode, PodNetwork, calico, run_ip_batch};
 use crate::process::Process;
 use crate::wait::wait_until;
 

@@ -17,17 +17,14 @@ use serde_json::json;
 use crate::artifact_paths::{self, workspace_binary};
 use crate::lab::{Lab, LabOptions};
 use crate::memory_limit::MemoryLimit;
-use crate::metrics_client::METRICS_TOKEN;
+use crate::names::METRICS_TOKEN;
+pub use crate::names::{ALLOCATOR_NS, NAMESPACE};
 use crate::pod_runner;
 use crate::process::{CommandSpec, Process, ProcessOutput};
 use crate::sandbox::ROOT;
 use crate::wait::wait_until;
 
 pub const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/purelb");
-/// The namespace the product is installed in.
-pub const NAMESPACE: &str = "purelb";
-/// The network namespace of the allocator, a Pod's on the first node.
-pub const ALLOCATOR_NS: &str = "allocator";
 const METRICS_AUTH: &str = "PURELB_METRICS_AUTH";
 /// The Secret with the members' common keys, which the allocator makes.
 const GOSSIP_KEY_SECRET: &str = "purelb-memberlist";
@@ -52,14 +49,9 @@ fn install_manifest() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("install.yaml")
 }
 
-/// Whether a program protects its metrics: as the manifest of its version says, unless `PURELB_METRICS_AUTH` is set.
-pub fn has_metrics_auth(program: &Path) -> Result<bool> {
-    if let Ok(value) = std::env::var(METRICS_AUTH) {
-        return value.parse().context(METRICS_AUTH);
-    }
-    let manifest = std::fs::read_to_string(program.with_file_name("install.yaml"))
-        .or_else(|_| std::fs::read_to_string(install_manifest()));
-    Ok(manifest.context("reading install.yaml")?.contains(METRICS_AUTH))
+/// Whether the programs protect their metrics. They do, as with the chart, unless `PURELB_METRICS_AUTH` is `false`.
+pub fn has_metrics_auth() -> Result<bool> {
+    std::env::var(METRICS_AUTH).map_or(Ok(true), |value| value.parse().context(METRICS_AUTH))
 }
 
 /// A version of the product: its allocator, its agent, and the manifest that installs them.
@@ -293,7 +285,7 @@ impl Lab {
         environment: &[(&str, &str)],
         limit: Option<&MemoryLimit>,
     ) -> Result<Process> {
-        let auth = has_metrics_auth(program)?.to_string();
+        let auth = has_metrics_auth()?.to_string();
         let environment = &[
             &[(METRICS_AUTH, auth.as_str()), ("METRICS_TOKEN", METRICS_TOKEN)],
             environment,

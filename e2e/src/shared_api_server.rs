@@ -20,9 +20,10 @@ use k8s_openapi::ByteString;
 use serde_json::{Value, json};
 use tokio::io::copy_bidirectional;
 
-use crate::control_plane::{self, LAB_DIR, ServerCredentials};
-use crate::lab::{Lab, LogDirectory};
+use crate::credentials::ServerCredentials;
+use crate::log_directory::LogDirectory;
 use crate::manifest_applier;
+use crate::names::LAB_DIR;
 use crate::process::{CommandSpec, Process};
 use crate::sandbox::{NamespaceHandles, ROOT, Sandbox};
 
@@ -76,16 +77,18 @@ pub(crate) struct SharedApiServer {
 }
 
 impl SharedApiServer {
-    /// Takes an idle server, or starts one.
-    pub(crate) fn acquire(lab: &Lab) -> Result<Self> {
-        let idle = IDLE_SERVERS.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        idle.map_or_else(|| Self::start(lab), Ok)
+    pub(crate) fn take_idle() -> Option<Self> {
+        IDLE_SERVERS.lock().unwrap_or_else(PoisonError::into_inner).pop()
     }
 
-    fn start(lab: &Lab) -> Result<Self> {
+    /// Starts etcd and an API server. `api_server` is given the path of the audit log.
+    pub(crate) fn start(
+        credentials: ServerCredentials,
+        etcd: &CommandSpec,
+        api_server: impl FnOnce(&Path) -> CommandSpec,
+    ) -> Result<Self> {
         let logs = LogDirectory::claim("api-server")?;
         let sandbox = Sandbox::start()?;
-        let credentials = ServerCredentials::new(lab)?;
         credentials.write_files(|path| sandbox.host_path(path))?;
 
         let namespaces = sandbox.namespaces(ROOT)?;
@@ -101,15 +104,14 @@ impl SharedApiServer {
             baseline: BTreeMap::new(),
         };
         let audit_log = server.logs.path.join("audit.log");
-        server.start_program("etcd", &control_plane::etcd_program(lab).single_threaded())?;
-        server.start_program("kube-apiserver", &control_plane::api_server_program(lab, &audit_log))?;
+        server.start_program("etcd", etcd)?;
+        server.start_program("kube-apiserver", &api_server(&audit_log))?;
         Ok(server)
     }
 
     /// Relays connections from the lab's first node to this server, as long as the lab's runtime lives.
-    pub(crate) fn attach(&self, lab: &Lab) -> Result<()> {
-        let first = lab.nodes().first().context("a lab needs a node")?;
-        let listener = lab.in_netns(&first.ns, || TcpListener::bind(LISTEN_ADDRESS))??;
+    pub(crate) fn attach(&self, first_node: &NamespaceHandles) -> Result<()> {
+        let listener = first_node.in_netns(|| TcpListener::bind(LISTEN_ADDRESS))??;
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
 
@@ -125,14 +127,11 @@ impl SharedApiServer {
     }
 
     /// On first use, starts the controllers and records the contents of the empty cluster.
-    pub(crate) async fn record_baseline(&mut self, lab: &Lab) -> Result<()> {
+    pub(crate) async fn record_baseline(&mut self, controller_manager: &CommandSpec) -> Result<()> {
         if !self.baseline.is_empty() {
             return Ok(());
         }
-        self.start_program(
-            "kube-controller-manager",
-            &control_plane::controller_manager_program(lab),
-        )?;
+        self.start_program("kube-controller-manager", controller_manager)?;
 
         let (started, mut last_revision) = (Instant::now(), Value::Null);
         loop {

@@ -77,6 +77,7 @@ fn wrong_objects_raise_alerts() -> Result<()> {
         for alert in [
             "PoolNearlyFull,pool='small',family='IPv4'",
             "ServicesWaiting",
+            "ServicePending,namespace='default'",
             "ServiceProblem,reason='Misspelt'",
             "ServiceProblem,reason='AddressNotInPool'",
             "ServiceGroupNotReady,pool='lan',reason='NoSubnet'",
@@ -161,7 +162,7 @@ fn dead_programs_raise_alerts() -> Result<()> {
 
         // An agent removes the problem without an allocator.
         product.allocator.stop().await?;
-        prometheus.wait_for_alert("NoLeader").await?;
+        prometheus.wait_for_alert("AllocatorUnreachable").await?;
         lab.start_agent("w11").await?;
         let problem = KubectlQuery::lbnode(&lab, "w11", "{.status.problem}{.status.problems}")?;
         problem.wait_for_value("", LONG_TIMEOUT).await?;
@@ -227,7 +228,7 @@ fn upgrade_and_drain_raise_no_alert() -> Result<()> {
         for node in ["m", "w11"] {
             agents.push((node, lab.start_agent_version(&released, node).await?));
         }
-        let prometheus = Prometheus::start_for_both_schemes(&lab).await?;
+        let prometheus = Prometheus::start(&lab).await?;
         add_healthy_service(&lab, &prometheus).await?;
 
         lab.install().await?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::{annotations, service};
 use e2e::product_launcher::ALLOCATOR_NS;
 use e2e::{GroupManifest, Lab, ServiceManifest, assert_stays, join_manifests, wait_until};
@@ -447,7 +447,7 @@ fn restart_never_duplicates_or_leaks_addresses() -> Result<()> {
                     service.name_any()
                 );
                 ensure!(
-                    Granted::read(service).is_some(),
+                    ServiceRecord::read(service).granted().is_some(),
                     "{} has an address that no record says",
                     service.name_any()
                 );

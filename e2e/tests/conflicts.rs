@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use crds::annotations;
 use decisions::placement::election;
 use e2e::{GroupManifest, Lab, LabOptions, ServiceManifest, assert_stays, join_manifests, wait_until};
-use lbnodeagent::vips::neighbor::NeighborAnnouncer;
+use linux::neighbor::NeighborAnnouncer;
 use serde_json::json;
 
 use crate::fixtures::{
@@ -436,7 +436,7 @@ fn foreign_claim_is_reported_and_vip_defended() -> Result<()> {
         tokio::time::sleep(Duration::from_secs(8)).await;
         // Like a second cluster with the same pool, the host sends gratuitous ARP and replies to no probe.
         let foreign_mac = [2, 0, 0, 0, 0x77, 1];
-        let claim = lbnodeagent::vips::neighbor::gratuitous_arp_request(foreign_mac, vip.parse()?);
+        let claim = linux::neighbor::gratuitous_arp_request(foreign_mac, vip.parse()?);
         let tcpdump = lab.start_process("client", "wire", ["tcpdump", "-lnnei", "eth0", "arp"], &[])?;
         tcpdump.wait_for_log("listening on", WAIT_TIMEOUT).await?;
 

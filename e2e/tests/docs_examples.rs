@@ -136,7 +136,7 @@ pub(crate) fn extract_manifests(page: &str) -> Vec<String> {
 }
 
 /// Blocks in lists are indented.
-fn extract_yaml_blocks(page: &str) -> Vec<String> {
+pub(crate) fn extract_yaml_blocks(page: &str) -> Vec<String> {
     let mut manifests = Vec::new();
     let mut block: Option<(&str, Vec<&str>)> = None;
     for line in page.lines() {

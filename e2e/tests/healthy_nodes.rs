@@ -16,10 +16,10 @@ use e2e::{
 use futures::future::try_join_all;
 use serde_json::json;
 
+use crate::dsr::site::tcp_and_udp_ports;
 use crate::fixtures::{
     LONG_TIMEOUT, WAIT_TIMEOUT, apply_with_retries, get_field, get_ok, http_url, options_with_proxy,
 };
-use crate::forwarding::site::tcp_and_udp_ports;
 use crate::vlan::site::run_script;
 
 /// The table. [`reset`] must undo what a row changes.

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{GroupManifest, Lab, ProductProcesses, ServiceManifest, assert_stays, join_manifests, wait_until};
 use serde_json::json;
 
-use crate::fixtures::{WAIT_TIMEOUT, merge_patch, options_with_nodes, routed_group};
+use crate::fixtures::{KubectlQuery, WAIT_TIMEOUT, merge_patch, options_with_nodes, routed_group};
 
 const VIP_V4: &str = "10.31.200.2";
 const VIP_V6: &str = "fd00:10:31::c8:1";
@@ -306,5 +306,59 @@ fn purelb_leftovers_are_adopted_and_foreign_kept() -> Result<()> {
             Ok(())
         })
         .await
+    })
+}
+
+/// Stores a `dummyInterface` under a definition without its validation rule, and restores the definition.
+async fn store_invalid_dummy_name(lab: &Lab, patch: &str) -> Result<()> {
+    for (_, definition) in crds::manifest::definitions() {
+        lab.apply(&json!(definition).to_string().replace("[/:%]", "[/%]"))
+            .await?;
+    }
+    wait_until("the name is stored", WAIT_TIMEOUT, async || {
+        merge_patch(lab, "lbna/default", patch).await
+    })
+    .await?;
+    lab.install().await
+}
+
+#[test]
+fn bad_dummy_interface_is_refused_or_reported_and_keeps_all_vips() -> Result<()> {
+    with_services(async |lab, _| {
+        let patch = |name: &str| json!({"spec": {"local": {"dummyInterface": name}}}).to_string();
+        let check_vips = async || {
+            let addresses = node_addresses(lab, "w11").await?;
+            let is_held = |vip: &&str| addresses.contains(&format!(" {vip}/"));
+            ensure!([VIP_V4, VIP_V6, ROUTED_VIP].iter().all(is_held), "{addresses}");
+            Ok(())
+        };
+        wait_until("w11 has all VIPs", WAIT_TIMEOUT, check_vips).await?;
+
+        for name in ["lo:vip", "lb%d", "a b", "default"] {
+            let result = merge_patch(lab, "lbna/default", &patch(name)).await;
+            let error = format!("{:#}", result.err().with_context(|| format!("{name} was accepted"))?);
+            ensure!(error.contains("not a valid interface name"), "{error}");
+        }
+
+        let problem = KubectlQuery::lbnode(lab, "w11", "{.status.problem}")?;
+        store_invalid_dummy_name(lab, &patch("lo:vip")).await?;
+        problem
+            .wait_for_texts(&["lo:vip", "uses kube-lb0"], WAIT_TIMEOUT)
+            .await?;
+        check_vips().await?;
+
+        // The stored name doesn't block other edits.
+        merge_patch(lab, "lbna/default", r#"{"spec":{"local":{"detectConflicts":false}}}"#).await?;
+
+        merge_patch(lab, "lbna/default", &patch("eth0")).await?;
+        problem
+            .wait_for_texts(&["eth0", "own interfaces"], WAIT_TIMEOUT)
+            .await?;
+        check_vips().await?;
+
+        merge_patch(lab, "lbna/default", &patch("lb1")).await?;
+        lab.wait_for_holders(ROUTED_VIP, Some("lb1"), &["m", "w11"], WAIT_TIMEOUT)
+            .await?;
+        check_vips().await
     })
 }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::api_address_fixture::Contender;
+use e2e::control_plane_vip_fixture::Contender;
 use e2e::kubeadm_fixture::{AGENT_IMAGE, IpStack, KubeadmFixture, MANIFEST_DIR, Machine};
 use e2e::wait_until;
 use k8s_openapi::api::core::v1::Namespace;

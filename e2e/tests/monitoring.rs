@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use e2e::product_launcher::ALLOCATOR_NS;
-use e2e::{Lab, wait_until};
+use e2e::{Lab, ROOT, wait_until};
 
 use crate::fixtures::{WAIT_TIMEOUT, options_with_nodes};
 
@@ -22,9 +23,9 @@ const METRIC_CONSUMERS: [&str; 3] = [
 const METRIC_SOURCES: [&str; 6] = [
     "allocator/src/ipam/rpc_metrics.rs",
     "allocator/src/metrics.rs",
-    "lbnodeagent/src/dataplane/traffic/metrics.rs",
+    "lbnodeagent/dataplane/src/traffic/metrics.rs",
     "lbnodeagent/src/report/metrics.rs",
-    "lbnodeagent/src/liveness/members/counters.rs",
+    "lbnodeagent/liveness/src/gossip/counters.rs",
     "daemon/src/http.rs",
 ];
 
@@ -55,6 +56,7 @@ fn served_and_documented_metrics_match() -> Result<()> {
         let mut served = BTreeSet::new();
         for (ns, host) in [(ALLOCATOR_NS, Ipv4Addr::LOCALHOST), ("w11", agent)] {
             let text = wait_until("metrics are served", WAIT_TIMEOUT, async || lab.scrape(ns, host).await).await?;
+            check_with_promtool(&lab, &text).await?;
             served.extend(served_metrics(&text));
         }
 
@@ -87,17 +89,25 @@ fn read_repo_file(file: &str) -> Result<String> {
     std::fs::read_to_string(&path).with_context(|| format!("reading {file}"))
 }
 
-/// The metric names in a response, as Prometheus stores them.
+/// The metric names in a response in the Prometheus text format.
 fn served_metrics(text: &str) -> BTreeSet<String> {
     text.lines()
-        .filter_map(|line| line.strip_prefix("# TYPE "))
-        .filter_map(|line| line.split_once(' '))
-        .map(|(name, kind)| match kind {
-            "counter" => format!("{name}_total"),
-            "info" => format!("{name}_info"),
-            _ => name.to_owned(),
-        })
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
+        .map(|(name, _)| name.to_owned())
         .collect()
+}
+
+/// Fails unless `promtool check metrics` parses the text and has no complaint.
+async fn check_with_promtool(lab: &Lab, text: &str) -> Result<()> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../charts/monitoring/promtool");
+    let output = Command::new(script).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = String::from_utf8(output.stdout)?;
+    let promtool = output.lines().last().context("no promtool")?;
+
+    std::fs::write(lab.host_path("/run/lab/metrics"), text)?;
+    let command = ["sh", "-c", "\"$0\" check metrics </run/lab/metrics", promtool];
+    lab.exec(ROOT, command).await.map(drop)
 }
 
 fn mentioned_metrics(text: &str) -> BTreeSet<String> {

@@ -525,7 +525,7 @@ fn host_with_dead_nodes_ip_cannot_block_failover() -> Result<()> {
         for (byte, text) in mac.iter_mut().zip(mac_text.split(':')) {
             *byte = u8::from_str_radix(text, 16)?;
         }
-        let claim = lbnodeagent::vips::neighbor::gratuitous_arp_request(mac, owner);
+        let claim = linux::neighbor::gratuitous_arp_request(mac, owner);
 
         let claiming = async {
             loop {

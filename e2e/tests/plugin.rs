@@ -709,7 +709,7 @@ spec:
   ingress: [{from: [{ipBlock: {cidr: 10.31.188.0/25}}]}]
 ";
 
-/// The user `reader` has the sample role of the last release, which lacks the right to list policies.
+/// The user `reader` has the sample role, without the right to list policies.
 async fn create_reader_without_policies(lab: &Lab) -> Result<()> {
     let role = include_str!("../../kubectl-purelb/role.yaml");
     lab.apply(&role.replace(", networkpolicies", "")).await?;

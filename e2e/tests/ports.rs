@@ -10,8 +10,8 @@ use e2e::{
 };
 use serde_json::json;
 
+use crate::dsr::site::tcp_and_udp_ports;
 use crate::fixtures::{WAIT_TIMEOUT, get_field, merge_patch};
-use crate::forwarding::site::tcp_and_udp_ports;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 

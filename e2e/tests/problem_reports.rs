@@ -34,7 +34,7 @@
 //! - An agent that reaches no peer, or has another key: the LBNode's event `HearsNobody`, column `MEMBERS`, after
 //!   12 s. See `blocked_gossip_port_is_reported`.
 //! - An agent that is not there, though its node is: the LBNode's event `AgentSilent`, its column `RENEWED`, the Pod,
-//!   after 150 s. See the tests of `decisions::allocation::node_health`.
+//!   after 150 s. See the tests of `decisions::allocation::nodes::health`.
 //! - kube-proxy in IPVS mode without `strictARP`: the LBNode's event `NodeProblem`, column `PROBLEM`, after 11 s. See
 //!   `ipvs_without_strict_arp_is_reported`.
 //! - Only UDP port 7935 closed: event `NodeProblem` of the LBNode of the probing node, column `PROBLEM`, after 21 s.

@@ -88,7 +88,7 @@ fn selected_namespaces_share_a_limited_group() -> Result<()> {
         check_plugin(lab).await?;
 
         review.delete("first").await?;
-        review.wait_for_ingress("second", &["10.201.0.1"]).await?;
+        review.wait_for_ingress("second", &["10.201.0.3"]).await?;
 
         // An allocator that may not read Namespaces keeps the addresses, and assigns none until it may.
         allocator.kill().await?;
@@ -99,10 +99,10 @@ fn selected_namespaces_share_a_limited_group() -> Result<()> {
         services
             .wait_for_condition("late", ("False", "NamespaceUnknown", "ClusterRole"))
             .await?;
-        review.wait_for_ingress("second", &["10.201.0.1"]).await?;
+        review.wait_for_ingress("second", &["10.201.0.3"]).await?;
 
         lab.install().await?;
-        services.wait_for_ingress("late", &["10.201.0.2"]).await
+        services.wait_for_ingress("late", &["10.201.0.1"]).await
     })
 }
 

@@ -13,11 +13,11 @@ use e2e::{GroupManifest, Lab, NODES, ProductProcesses, ProxyMode, ServiceManifes
 use futures::future::try_join_all;
 use serde_json::json;
 
+use crate::dsr::site::DsrFixture;
 use crate::fixtures::{
     LONG_TIMEOUT, TrafficCounters, get_ok, http_url, options_with_proxy, pod_namespace, routed_dual_stack_group,
     wait_for_http, wait_for_ready_agent,
 };
-use crate::forwarding::site::ForwardingFixture;
 
 const WEB_VIP: &str = "10.31.200.21";
 const SHARED_VIPS: [&str; 2] = ["10.31.200.22", "fd00:10:31::200:22"];
@@ -25,10 +25,10 @@ const DOWNLOAD_MEGABYTES: u32 = 16;
 const UDP_FLOWS: u16 = 25;
 
 /// Starts a Pod on each node, and the Service `web`, which w11 spreads over them with DSR.
-async fn start_site(lab: &Lab) -> Result<(ForwardingFixture<'_>, ProductProcesses)> {
+async fn start_site(lab: &Lab) -> Result<(DsrFixture<'_>, ProductProcesses)> {
     lab.install().await?;
     let product = lab.start_product().await?;
-    let site = ForwardingFixture {
+    let site = DsrFixture {
         lab,
         client_ns: "client",
     };

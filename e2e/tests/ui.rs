@@ -2,11 +2,12 @@
 //! checks that markup in a Service stays text.
 #![allow(clippy::indexing_slicing, reason = "a test may panic")]
 
+mod changes;
+mod outage;
+
 use anyhow::{Context, Result, ensure};
-use e2e::failover_fixture::web_pods_on_master;
-use e2e::{
-    Browser, Lab, LabOptions, Process, ROOT, ServiceManifest, failover_fixture::VIP, join_manifests, wait_until,
-};
+use e2e::failover_fixture::{VIP, web_pods_on_master};
+use e2e::{Browser, Lab, LabOptions, Process, ROOT, ServiceManifest, join_manifests, wait_until};
 use serde_json::Value;
 
 use crate::fixtures::{LONG_TIMEOUT, apply_with_retries, routed_group, segment_group};
@@ -46,6 +47,10 @@ fn node_shows_vip_js(node: &str, ip: &str) -> String {
         "[...document.querySelectorAll('[data-node={node:?}] .chip.own')].some((it) => \
          it.textContent.startsWith({ip:?}))"
     )
+}
+
+fn contains_text(selector: &str, text: &str) -> String {
+    format!("document.querySelector({selector:?}).textContent.includes({text:?})")
 }
 
 /// Starts the page's server and returns its URL.
@@ -192,8 +197,6 @@ async fn use_every_panel(lab: &Lab, page: &mut Browser, owner: &str) -> Result<(
 
 /// Markup that the author of a Service writes is shown as text.
 async fn check_markup_is_escaped(page: &mut Browser) -> Result<()> {
-    let contains_text =
-        |selector: &str, text: &str| format!("document.querySelector({selector:?}).textContent.includes({text:?})");
     page.wait_for(&contains_text("#needs", MARKUP)).await?;
     page.evaluate("explain('default/hostile')").await?;
     page.wait_for(&contains_text("#explain", MARKUP)).await?;

@@ -24,8 +24,8 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
+use crate::dsr::site::{DsrFixture, check_alive};
 use crate::fixtures::{LONG_TIMEOUT, annotate_service, dual_stack_group, open_sessions};
-use crate::forwarding::site::{ForwardingFixture, check_alive};
 use crate::routing::flows::{OpenFlows, QUIC_PORT};
 
 /// Longer than an address may be on two nodes when it moves.
@@ -281,7 +281,7 @@ fn upgrade_and_rollback_keep_connections_in_reassigned_slots() -> Result<()> {
         for program in PROGRAMS {
             programs.insert(program, start_program(&lab, &released, program).await?);
         }
-        let site = ForwardingFixture {
+        let site = DsrFixture {
             lab: &lab,
             client_ns: "client",
         };

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use self::site::{
     CLIENTS, CLUSTER_VIP, IPV6_VIP, VIPS, add_vlan, change_node_addresses, check_sessions, connect,
     group_with_gateways, run_script, start_site, vlan_group, vlan_services, wait_for_answers,
-    wait_for_answers_with_each_rp_filter, wait_for_forwarding, wait_for_plugin,
+    wait_for_answers_with_each_rp_filter, wait_for_dsr, wait_for_plugin,
 };
 use crate::fixtures::{
     KubectlQuery, LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_INTERVAL, PROBE_MARGIN, TrafficCounters, WAIT_TIMEOUT, get_ok,
@@ -85,7 +85,7 @@ fn answers_leave_by_the_gateway_with_node_addresses() -> Result<()> {
         wait_for_plugin(&lab, &["check"], &["PLB311"], false).await?;
 
         // Connections that the owner forwards get their replies through the gateway too.
-        wait_for_forwarding(&lab).await?;
+        wait_for_dsr(&lab).await?;
 
         // The node's own connections keep their routes, also those to its address in the VLAN.
         let route = run_script(&lab, "w11", "ip route get 172.31.0.2 from 192.168.56.11").await?;

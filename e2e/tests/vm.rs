@@ -245,7 +245,7 @@ async fn wait_for_only_pod(lab: &Lab, ns: &str, address: &str, pod: &str) -> Res
 }
 
 /// Waits until all nodes forward, which shows that probes pass the guest's IPVS in both directions.
-async fn wait_for_forwarding(lab: &Lab) -> Result<()> {
+async fn wait_for_dsr(lab: &Lab) -> Result<()> {
     let path = "{.items[*].status.forwarding.reason}";
     let reasons = KubectlQuery::field(lab, NAMESPACE, "lbnodes", path);
     reasons.wait_for_value("On On On", VERY_LONG_TIMEOUT).await
@@ -442,7 +442,7 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
         check_dual_stack(&lab, &guest, &frr).await?;
         wait_for_open_ports(&lab, &GUEST_VIP_PAIR, &[80, 7934, 10256], &[80]).await?;
         check_host_port_leaves_services_alone(&lab, &guest).await?;
-        wait_for_forwarding(&lab).await?;
+        wait_for_dsr(&lab).await?;
         let_all_nodes_serve(&lab, &guest).await?;
         check_traffic_counters(&lab).await?;
         check_connections_survive_moves(&lab, &guest).await?;

@@ -10,13 +10,13 @@ use crds::annotations::{
     compatible_key,
 };
 use crds::event::sanitize_line;
-use crds::record::{ANNOUNCED, Announced, Announcer, GRANTED, Granted};
+use crds::record::{ANNOUNCED, Announced, Announcer, GRANTED, Granted, ServiceRecord};
 use crds::service::{allocated_from, is_load_balancer, reservation_groups};
 use crds::servicegroup::{ServiceGroupSpec, Source};
 use crds::{Announce, Classes, Family, LBNode, SlimService, conflict};
 use decisions::allocation::foreign_request::read_service;
 use decisions::allocation::ledger::Ledger;
-use decisions::allocation::node_reports::{NodeReport, NodeReports};
+use decisions::allocation::nodes::reports::{NodeReport, NodeReports};
 use decisions::allocation::request::{AddressRequest, ParsedService};
 use decisions::endpoint_slice;
 use decisions::endpoint_slice::NodeNameHash;
@@ -180,28 +180,37 @@ fn with_condition(service: &Service, condition: Condition) -> Service {
 }
 
 fn check_granted_record(service: &Service) {
-    if let Some(granted) = Granted::read(service) {
+    if let Some(granted) = ServiceRecord::read(service).granted() {
         assert!(granted.addresses.iter().all(|(ip, _)| granted.contains(*ip)));
         assert!(granted.groups().len() <= granted.addresses.len());
         let condition = granted.condition(service, Timestamp::UNIX_EPOCH);
-        assert_round_trip(&Granted::read(&with_condition(service, condition)), &Some(granted));
+        assert_round_trip(
+            &ServiceRecord::read(&with_condition(service, condition)).granted(),
+            &Some(granted),
+        );
     }
 
-    let owners = Announced::owners(service);
+    let owners = ServiceRecord::read(service).owners();
     let announcers = owners.iter().map(|(ip, (node, interface))| {
         let (node, interface) = (node.clone(), interface.clone());
         (*ip, Announcer::Local { node, interface })
     });
     let condition = Announced(announcers.collect()).condition(service, Timestamp::UNIX_EPOCH);
-    assert_round_trip(&Announced::owners(&with_condition(service, condition)), &owners);
+    assert_round_trip(
+        &ServiceRecord::read(&with_condition(service, condition)).owners(),
+        &owners,
+    );
 }
 
 fn check_conflicts(service: &Service) {
-    let conflicts = conflict::read(service);
+    let conflicts = ServiceRecord::read(service).conflicts();
     let condition = conflict::condition(service, &conflicts, Timestamp::UNIX_EPOCH);
     assert_eq!(condition.is_some(), !conflicts.is_empty());
     if let Some(condition) = condition {
-        assert_round_trip(&conflict::read(&with_condition(service, condition)), &conflicts);
+        assert_round_trip(
+            &ServiceRecord::read(&with_condition(service, condition)).conflicts(),
+            &conflicts,
+        );
     }
 }
 
@@ -229,13 +238,18 @@ pub(crate) fn fuzz_lbnode(bytes: &[u8]) {
             let Some(condition) = condition else { continue };
             assert!(condition.message.len() <= 3 * 1_024 && !condition.message.contains('\n'));
             let service = with_condition(&Service::default(), condition);
-            let owners = Announced::owners(&service);
+            let owners = ServiceRecord::read(&service).owners();
             assert!(
                 owners
                     .iter()
                     .all(|(ip, (node, _))| node == "n" && granted.contains(*ip))
             );
-            assert!(conflict::read(&service).keys().all(|ip| granted.contains(*ip)));
+            assert!(
+                ServiceRecord::read(&service)
+                    .conflicts()
+                    .keys()
+                    .all(|ip| granted.contains(*ip))
+            );
         }
     }
 }

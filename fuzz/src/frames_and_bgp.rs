@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use bgp::daemon_client::query_sessions;
+use bgp::status::{DaemonKind, daemon_status, unadvertised_causes};
 use futures::FutureExt;
-use lbnodeagent::bgp::daemon_client::query_sessions;
-use lbnodeagent::bgp::status::{DaemonKind, daemon_status, unadvertised_causes};
-use lbnodeagent::vips::neighbor::frame::{
+use linux::neighbor::frame::{
     Mac, arp_probe, dad_solicitation, gratuitous_arp_reply, gratuitous_arp_request, parse_address_claim,
     unicast_solicitation, unsolicited_na,
 };

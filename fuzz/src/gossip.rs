@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use futures::FutureExt;
 use hmac::{Hmac, KeyInit, Mac};
-use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys};
-use lbnodeagent::liveness::members::stream_limits::{FRAME_HEADER_LEN, GossipReader, MAX_FRAME_LEN, frame_len};
-use lbnodeagent::liveness::members::{GossipKeys, HolderMessage, MAX_META_LEN, NodeMeta};
+use liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys};
+use liveness::gossip::stream_limits::{FRAME_HEADER_LEN, GossipReader, MAX_FRAME_LEN, frame_len};
+use liveness::gossip::{GossipKeys, HolderMessage, MAX_META_LEN, NodeMeta};
 use memberlist::bytes::BytesMut;
 use memberlist::proto::{Data, EncryptionAlgorithm, Message, MessagesDecoder, ProtoDecoder, ProtoReader, SecretKey};
 use memberlist::tokio::TokioRuntime;

@@ -9,9 +9,9 @@
     reason = "a target tells by a panic what does not hold"
 )]
 
-mod api_address;
 mod api_objects;
 mod api_response;
+mod control_plane_vip;
 mod frames_and_bgp;
 mod gossip;
 mod pools_and_ipam;
@@ -60,7 +60,7 @@ pub const TARGETS: [FuzzTarget; 19] = [
     },
     FuzzTarget {
         name: "api_message",
-        check: api_address::fuzz_message,
+        check: control_plane_vip::fuzz_message,
     },
     FuzzTarget {
         name: "api_response",

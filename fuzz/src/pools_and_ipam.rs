@@ -6,7 +6,7 @@ use allocator::ipam::netbox::{AddressPage, add_mark, has_service_mark, parse_res
 use allocator::ipam::{IpamError, IpamQuery, RequestedAddresses};
 use crds::pool::{ip_from_u128, ip_to_u128};
 use crds::{AddressRange, Family, Pool, ServiceKey};
-use decisions::allocation::ipam_query::AvoidedAddresses;
+use decisions::allocation::addresses::ipam_query::AvoidedAddresses;
 use http::StatusCode;
 use prost::Message;
 

@@ -7,8 +7,8 @@ use clap::{Args, Parser, Subcommand};
 use ipnet::IpNet;
 
 use crate::commands::{pools, vips};
-pub use crate::global_options::GlobalOptions;
-use crate::import::SourceBalancer;
+pub use crate::input::global_options::GlobalOptions;
+use crate::migrate::import::SourceBalancer;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -295,8 +295,9 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::CommandFactory;
+
+    use super::*;
 
     #[test]
     fn cli_accepts_purelb_commands() {

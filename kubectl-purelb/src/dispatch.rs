@@ -10,21 +10,24 @@ use kube::Client;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::{self, BgpCommand, Cli, Command, GlobalOptions, ShowCommand};
-use crate::cluster_snapshot::{ClusterSnapshot, DEFAULT_NAMESPACE, parse_service_key};
-use crate::cluster_view::ClusterView;
+use crate::cluster::snapshot::{ClusterSnapshot, DEFAULT_NAMESPACE, parse_service_key};
+use crate::cluster::snapshot_reader::SnapshotOptions;
+use crate::cluster::{api_client, service_reader, snapshot_reader};
+use crate::commands::check::manifests::CheckedManifests;
+use crate::commands::check::traffic;
 use crate::commands::{
-    self, all_contexts, bgp, check, drain, events, explain, history, ip, migration_plan, nodes, pin, pools, status,
-    version, vips,
+    all_contexts, bgp, check, drain, events, explain, history, ip, logs, nodes, pools, status, support_bundle, version,
+    vips,
 };
-use crate::import::cluster_reader;
-use crate::input_files::InputFiles;
-use crate::manifest_check::CheckedManifests;
-use crate::platform::{enable_escape_sequences, terminal_width};
-use crate::render::{
+use crate::dashboard::{top, ui};
+use crate::input::files::InputFiles;
+use crate::migrate::import::cluster_reader;
+use crate::migrate::{executor, import, import_report, pin, plan};
+use crate::output::render::{
     OutputFormat, Report, TextStyle, describe_error, pluralize, print_stderr, print_stdout, render_as, text_if,
 };
-use crate::snapshot_reader::{self, SnapshotOptions};
-use crate::{api_client, import, logs, migration_executor, service_reader, support_bundle, top, traffic_check, ui};
+use crate::platform::{enable_escape_sequences, terminal_width};
+use crate::view::ClusterView;
 
 /// Refresh interval of `--watch` and `--wait`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -184,7 +187,7 @@ async fn run_show(global: &GlobalOptions, mut command: ShowCommand) -> Result<Co
         {
             let view = ClusterView::new(&cluster);
             let report = check::check_cluster(&view);
-            let report = report.with_traffic(traffic_check::check_traffic(&session.client, &view).await);
+            let report = report.with_traffic(traffic::check_traffic(&session.client, &view).await);
             return finish_with_report(global, &report, report.is_healthy(strict));
         }
 
@@ -398,7 +401,7 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
         conversion.services.clear();
     }
 
-    let report = commands::import::build_report(&conversion);
+    let report = import_report::build_report(&conversion);
     if report.is_empty() {
         let hint = " in the files. Objects need apiVersion and kind; render charts first";
         let hint = text_if(is_from_files, hint);
@@ -409,7 +412,7 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
     }
 
     let text = if options.dry_run.is_some() {
-        render_report(global, &commands::import::diff_with_cluster(&report, &sources.objects))?
+        render_report(global, &import_report::diff_with_cluster(&report, &sources.objects))?
     } else if options.commands {
         report.annotate_script()
     } else if options.values {
@@ -439,7 +442,7 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
 async fn run_move(session: &ClusterConnection<'_>, options: &cli::MoveArgs) -> Result<CommandOutcome> {
     let client = &session.client;
     if !options.dry_run {
-        for key in migration_executor::resume_interrupted(client).await? {
+        for key in executor::resume_interrupted(client).await? {
             print_stderr(format!("{key}: finished the move that an earlier call had started"));
         }
     }
@@ -461,7 +464,7 @@ async fn run_move(session: &ClusterConnection<'_>, options: &cli::MoveArgs) -> R
         Ok(key)
     };
     let selected = options.services.iter().map(find_key).collect::<Result<_>>()?;
-    let plan = migration_plan::plan_migration(&view, &sources.objects, &selected);
+    let plan = plan::plan_migration(&view, &sources.objects, &selected);
 
     for line in plan.describe().lines() {
         print_stderr(line);
@@ -476,10 +479,10 @@ async fn run_move(session: &ClusterConnection<'_>, options: &cli::MoveArgs) -> R
         return Ok(CommandOutcome::Healthy);
     }
 
-    let mut moves = migration_executor::execute_plan(client, &plan, options.timeout, session.global.output).await;
+    let mut moves = executor::execute_plan(client, &plan, options.timeout, session.global.output).await;
     if moves.problem.is_none() {
         moves.problem = match session.read_snapshot(SnapshotOptions::default()).await {
-            Ok(cluster) => migration_plan::find_unheld_vip(&ClusterView::new(&cluster), &moves.moved),
+            Ok(cluster) => plan::find_unheld_vip(&ClusterView::new(&cluster), &moves.moved),
             Err(error) => Some(format!("the result can't be checked: {}", describe_error(&error))),
         };
     }

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use kubectl_purelb::cli::Cli;
-use kubectl_purelb::{dispatch, render};
+use kubectl_purelb::dispatch;
+use kubectl_purelb::output::render;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {

@@ -12,97 +12,82 @@
 //! [`HostOperations`], which [`crate::runtime`] implements for Linux and the simulation implements for virtual nodes. A
 //! step never waits for the API server. While the API server is unreachable, the agent uses its cached objects.
 
-mod address_conflicts;
-mod announcements;
-mod bypass_controller;
-mod calico_guard;
 mod config_selector;
 mod context;
 mod effect;
 mod effect_queue;
-mod election_participation;
-mod foreign_handover;
-mod forwarding_controller;
 mod full_sync_result;
-mod health_controller;
-mod health_setup;
-mod holder_controller;
+mod guards;
 mod host_operations;
-mod identity_guard;
-mod inherited_vips;
-mod interrupted_watches;
-mod isolated_vips;
 mod job;
 mod job_scheduler;
-mod peer_tracker;
-mod port_filter_controller;
-mod reply_routing_controller;
+mod membership;
 mod reporter;
 mod shutdown;
-mod stale_prefixes;
 mod state_endpoint;
-mod takeover_guard;
-mod traffic_inputs;
-mod vip_owners;
-mod vip_planner;
+mod sync_failures;
+mod tables;
+mod vips;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::lbnode::{LBNodeStatus, MAX_OUTDATED_PEERS};
+use crds::Family;
+use crds::lbnode::{ElectionInputs, LBNodeStatus, MAX_OUTDATED_PEERS};
 use crds::lbnodeagent::CALICO_DUMMY_INTERFACE;
-use crds::{Family, limits};
+use crds::problem::{NodeProblem, ProblemReason};
 pub use daemon::Now;
 use daemon::WatchStatus;
+use dataplane::dsr::peers::DsrPeer;
+use dataplane::owned_table::OwnedTable;
+use dataplane::port_filter::external_ips::ExternalIpService;
+use dataplane::return_routing::ReturnRouting;
+use dataplane::table_change::TableChange;
+use dataplane::table_writer::WriteOutcome;
+use dataplane::traffic::Visibility;
 use decisions::Uptime;
 use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::calico::CalicoDaemonSet;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::eligibility::{Restriction, RestrictionReason, Scope};
 use decisions::placement::node_network::NodeNetwork;
-use decisions::placement::plan;
 use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 use kube::runtime::watcher;
+use linux::conflict_probe::AnsweringHost;
+use linux::kernel::{AddressChange, DummyLink, KernelError, KernelSnapshot, KernelVips, diff_addresses};
+use linux::neighbor::frame::Mac;
+use linux::router_solicitation::LinkPrefix;
+use liveness::gossip::{HolderMessage, LiveMembers, NodeMeta};
 
-use self::bypass_controller::PodBypassController;
-use self::calico_guard::CalicoGuard;
 use self::config_selector::ConfigSelector;
 use self::context::Context;
 pub use self::context::{AgentSettings, PeerView};
 pub use self::effect::{AnnouncedVipsDelta, Effect};
-use self::effect_queue::{EffectQueue, RETRY_DELAY};
-use self::election_participation::{ElectionParticipation, LocalMember};
-use self::forwarding_controller::ForwardingController;
+use self::effect_queue::EffectQueue;
 use self::full_sync_result::FullSyncResult;
-use self::health_controller::HealthController;
+use self::guards::calico_guard::CalicoGuard;
+use self::guards::identity_guard::IdentityGuard;
+use self::guards::stale_prefixes::StalePrefixDetector;
+use self::guards::takeover_guard::TakeoverGuard;
 pub use self::host_operations::HostOperations;
-use self::identity_guard::IdentityGuard;
-use self::inherited_vips::InheritedVips;
 pub use self::job::{Job, JobResult};
 use self::job_scheduler::{JobInputs, JobScheduler};
-use self::peer_tracker::{CandidateSnapshot, PeerTracker};
-use self::port_filter_controller::PortFilterController;
-use self::reply_routing_controller::ReplyRoutingController;
+use self::membership::election_participation::{ElectionParticipation, LocalMember};
+use self::membership::health_controller::HealthController;
+use self::membership::peer_tracker::{CandidateSnapshot, PeerTracker};
+use self::membership::takeover_delay_controller::TakeoverDelayController;
 use self::reporter::NodeReporter;
-use self::stale_prefixes::StalePrefixDetector;
-use self::takeover_guard::TakeoverGuard;
-use self::vip_planner::VipPlanner;
-use crate::dataplane::forwarding::peers::ForwardingPeer;
-use crate::dataplane::owned_table::OwnedTable;
-use crate::dataplane::port_filter::external_ips::ExternalIpService;
-use crate::dataplane::reply_routing::ReplyRouting;
-use crate::dataplane::table_change::TableChange;
-use crate::dataplane::table_writer::WriteOutcome;
-use crate::dataplane::traffic::Visibility;
-use crate::liveness::members::{HolderMessage, LiveMembers, NodeMeta};
+use self::sync_failures::SyncFailures;
+use self::tables::bypass_controller::PodBypassController;
+use self::tables::dsr_controller::DsrController;
+use self::tables::port_filter_controller::PortFilterController;
+use self::tables::return_routing_controller::ReturnRoutingController;
+use self::vips::inherited_vips::InheritedVips;
+use self::vips::planner::VipPlanner;
 use crate::report::lbnode_status::{self, StatusInput};
 use crate::report::metrics::AgentMetrics;
-use crate::vips::conflict_probe::AnsweringHost;
-use crate::vips::kernel::{AddressChange, KernelError, KernelSnapshot, KernelVips, diff_addresses};
-use crate::vips::neighbor::frame::Mac;
-use crate::vips::router_solicitation::LinkPrefix;
 
 /// Time between full syncs if nothing changes.
 const FULL_SYNC_INTERVAL: Duration = Duration::from_mins(5);
@@ -134,7 +119,7 @@ pub enum AgentInput {
     /// A peer reports the VIPs that it holds.
     HolderMessage(HolderMessage),
     /// The peers listed in the DSR table that the previous agent left behind.
-    PreviousPeers(Vec<ForwardingPeer>),
+    PreviousPeers(Vec<DsrPeer>),
     /// The result of [`Effect::StartJob`].
     JobDone(JobResult),
 }
@@ -150,6 +135,8 @@ pub struct Agent {
     /// The configuration, links and candidates from the last full sync, which later steps reuse to place individual
     /// VIPs. `None` while this node isn't taking part in elections.
     last_sync: Option<FullSyncResult>,
+    /// Retries and reports failed full syncs.
+    sync_failures: SyncFailures,
     /// Selects the LBNodeAgent that applies to this node.
     config_selector: ConfigSelector,
     /// Decides whether this node takes part in elections, and gossips its metadata.
@@ -162,6 +149,8 @@ pub struct Agent {
     calico: CalicoGuard,
     /// Decides which other nodes are candidates for VIPs, and which ones to probe.
     peers: PeerTracker,
+    /// Hides the failures of peers and links until they have lasted for the takeover delay.
+    takeover_delay: TakeoverDelayController,
     /// Runs the health checks that test whether this node can serve clients.
     health: HealthController,
     /// Blocks takeovers on links where no other host responds.
@@ -171,13 +160,13 @@ pub struct Agent {
     /// Elects the owner of each VIP, and computes this node's addresses and announcements.
     vips: VipPlanner,
     /// Implements DSR, which forwards packets to the node that serves their connection.
-    forwarding: ForwardingController,
+    dsr: DsrController,
     /// Blocks traffic to VIP ports that no Service uses.
     port_filter: PortFilterController,
     /// Steers new connections away from the Pods of dead nodes.
     bypass: PodBypassController,
     /// Routes replies from a VIP through the interface and gateway that its ServiceGroup specifies.
-    replies: ReplyRoutingController,
+    return_routing: ReturnRoutingController,
     /// Emits events, and rate-limits updates to the LBNode.
     reporter: NodeReporter,
 }
@@ -187,10 +176,12 @@ impl Agent {
     pub fn new(settings: AgentSettings, metrics: AgentMetrics, generation: u64) -> Self {
         Self {
             participation: ElectionParticipation::new(generation, settings.rank_by_health),
+            takeover_delay: TakeoverDelayController::new(&settings),
             ctx: Context::new(settings, metrics),
             effects: EffectQueue::default(),
             jobs: JobScheduler::default(),
             last_sync: None,
+            sync_failures: SyncFailures::default(),
             config_selector: ConfigSelector::default(),
             stale_prefixes: StalePrefixDetector::default(),
             identity: IdentityGuard::default(),
@@ -200,10 +191,10 @@ impl Agent {
             takeovers: TakeoverGuard::default(),
             inherited: InheritedVips::default(),
             vips: VipPlanner::default(),
-            forwarding: ForwardingController::default(),
+            dsr: DsrController::default(),
             port_filter: PortFilterController::default(),
             bypass: PodBypassController::default(),
-            replies: ReplyRoutingController::default(),
+            return_routing: ReturnRoutingController::default(),
             reporter: NodeReporter::default(),
         }
     }
@@ -233,7 +224,7 @@ impl Agent {
             AgentInput::TakenOver => self.vips.handle_takeover_notice(uptime, effects),
             AgentInput::HolderMessage(message) => self.vips.handle_holder_message(ctx, message, effects),
             AgentInput::PreviousPeers(peers) => {
-                self.forwarding.set_previous_peers(peers);
+                self.dsr.set_previous_peers(peers);
                 effects.requeue_all(uptime);
             }
             AgentInput::JobDone(result) => {
@@ -243,8 +234,8 @@ impl Agent {
                     forwarding: Some(check),
                     ..
                 } = &result
-                    && mismatches.iter().all(|(table, _)| *table != OwnedTable::Flows)
-                    && self.forwarding.finish_check(ctx, check, effects)
+                    && mismatches.iter().all(|(table, _)| *table != OwnedTable::Dsr)
+                    && self.dsr.finish_check(ctx, self.takeover_delay.state(), check, effects)
                 {
                     self.health.request_firewall_probes();
                 }
@@ -278,7 +269,9 @@ impl Agent {
 
     /// Records a change to the gossip members. Returns whether a full sync is needed.
     pub fn record_members(&mut self, members: &LiveMembers) -> bool {
-        !self.ctx.update_passed_checks(members)
+        // During the takeover delay, an absent member is still listed as live, so its return doesn't look like a
+        // change. A full sync is still needed to end the delay.
+        self.takeover_delay.state().is_waiting_for_peer() || !self.ctx.update_passed_checks(members)
     }
 
     /// Returns when the next step is due, unless an event arrives earlier.
@@ -303,28 +296,22 @@ impl Agent {
         self.check_health(host);
         self.ctx
             .set_reaches_gateway(self.health.reaches_gateway(), &mut self.effects);
-        self.vips.begin_step(&self.ctx, &self.health, &mut self.effects);
+        self.vips
+            .begin_step(&self.ctx, self.takeover_delay.state(), &self.health, &mut self.effects);
         let changed_vips = self.ctx.cluster.take_dirty_scope();
         let scope = self.effects.take_due_scope(uptime, changed_vips, force_full_sync);
         let is_full_sync = scope == ReconcileScope::All;
 
         self.last_sync = match (scope, self.last_sync.take()) {
             (ReconcileScope::All, last_sync) => {
-                let view = self
-                    .peers
-                    .derive_view(&mut self.ctx, host.peer_view(), &mut self.effects);
-                let dead_nodes = self.ctx.update_peer_view(view, &mut self.effects);
+                let dead_nodes = self.observe_peers(host.peer_view());
                 self.ctx.compare_watches_with_peers(&mut self.effects);
                 self.takeovers.check_links(&self.ctx, &self.health, host).await;
                 let may_fail_over = !dead_nodes.is_empty() && !self.takeovers.has_cut_off_link();
                 if let Some(last_sync) = last_sync.filter(|_| may_fail_over) {
                     self.fail_over(host, last_sync, &dead_nodes).await;
                 }
-                self.reconcile_all(host).await.unwrap_or_else(|error| {
-                    tracing::error!(%error, "reconciling failed, will try again");
-                    self.effects.requeue_all(self.ctx.now.uptime + RETRY_DELAY);
-                    None
-                })
+                self.run_full_sync(host).await
             }
             (ReconcileScope::Vips(vips), Some(mut last_sync)) => {
                 self.reconcile_vips(host, &mut last_sync, vips).await;
@@ -338,12 +325,13 @@ impl Agent {
             (ReconcileScope::Vips(_), None) => None,
         };
         self.ctx.cluster.forget_moved_pods(self.effects.batched_vips());
+        self.renew_vips(host).await;
 
         self.update_dataplane(host, is_full_sync).await;
         self.sync_table(host, OwnedTable::Ports).await;
-        let was_refused = self.ctx.tables.error(OwnedTable::Replies).is_some();
-        self.sync_table(host, OwnedTable::Replies).await;
-        let refuses_replies = self.ctx.tables.error(OwnedTable::Replies).is_some();
+        let was_refused = self.ctx.tables.error(OwnedTable::ReturnRouting).is_some();
+        self.sync_table(host, OwnedTable::ReturnRouting).await;
+        let refuses_replies = self.ctx.tables.error(OwnedTable::ReturnRouting).is_some();
         if self.port_filter.update_problem(&self.ctx) || refuses_replies != was_refused {
             self.reporter.request_status_update(self.ctx.now.uptime);
         }
@@ -360,6 +348,14 @@ impl Agent {
         self.flush_effects(host).await;
     }
 
+    /// Updates the view of the peers, and returns the nodes whose failure has just become visible.
+    fn observe_peers(&mut self, observed: PeerView) -> BTreeSet<String> {
+        let Self { ctx, effects, .. } = self;
+        let view = self.takeover_delay.withhold_peer_failures(ctx, &observed, effects);
+        let view = self.peers.derive_view(ctx, observed, view, effects);
+        ctx.update_peer_view(view, effects)
+    }
+
     /// Runs a round of the health checks, if one is due.
     fn check_health(&mut self, host: &mut impl HostOperations) {
         let (ctx, effects, health) = (&self.ctx, &mut self.effects, &mut self.health);
@@ -367,7 +363,7 @@ impl Agent {
             return;
         }
 
-        let before = (health.health(), health.problem(ctx));
+        let before = (health.health(), health.describe_faults(ctx));
         let Some(mut round) = health.plan_round(ctx, self.takeovers.has_cut_off_link()) else {
             return;
         };
@@ -375,14 +371,14 @@ impl Agent {
         let readings = host.read_health(&round);
         self.takeovers.record_round(ctx, &readings, effects);
 
-        let missed_since = health.record_round(ctx, &round, &readings);
+        let missed_since = health.record_round(ctx, self.takeover_delay.state(), &round, &readings);
         host.send_health_requests(&health.plan_requests(ctx));
         if missed_since.is_some_and(|since| self.vips.has_taken_over_since(since)) {
             // The gateway was unreachable during the last takeover, so it may have missed the announcements.
             effects.request_reannounce();
         }
 
-        if health.problem(ctx) != before.1 {
+        if health.describe_faults(ctx) != before.1 {
             self.reporter.request_status_update(ctx.now.uptime);
         }
         let current = health.health();
@@ -404,7 +400,7 @@ impl Agent {
 
         self.bypass.update_suspects(&self.ctx);
         self.mark_dead_peers();
-        self.sync_table(host, OwnedTable::Flows).await;
+        self.sync_table(host, OwnedTable::Dsr).await;
     }
 
     /// Places the given VIPs, reusing the results of the last full sync.
@@ -427,11 +423,41 @@ impl Agent {
         last_sync.network.vips = KernelVips::default();
     }
 
-    /// Runs a full sync. Returns `None` if this node isn't taking part in elections.
+    /// Runs a full sync. If it fails, the node keeps the VIPs that it has, and reports the error.
+    async fn run_full_sync(&mut self, host: &mut impl HostOperations) -> Option<FullSyncResult> {
+        let had_problem = self.sync_failures.begin_sync();
+        let result = self.reconcile_all(host).await;
+
+        let Self { ctx, effects, .. } = self;
+        if let Err(error) = &result {
+            self.sync_failures.record_failed_sync(ctx, error, effects);
+            self.vips.renew_without_sync(ctx.now.uptime, self.inherited.addresses());
+        }
+
+        // A full sync that ends early doesn't rebuild the status.
+        let problem = self.sync_failures.problem();
+        let last_sync = result.ok().flatten();
+        if last_sync.is_none() && (had_problem || problem.is_some()) {
+            self.reporter.replace_problem(ctx, ProblemReason::SyncFailed, problem);
+        }
+        last_sync
+    }
+
+    /// Renews the next batch of VIPs, if one is due.
+    async fn renew_vips(&mut self, host: &mut impl HostOperations) {
+        let renewals = self.vips.take_due_renewals(self.ctx.now.uptime);
+        if !renewals.is_empty() {
+            let applied = host.change_addresses(renewals).await;
+            self.ctx.now = host.now();
+            self.vips.handle_renewal_results(&self.ctx, &applied, &mut self.effects);
+        }
+    }
+
+    /// Reads the kernel's state, and places all VIPs. Returns `None` if this node isn't taking part in elections.
     async fn reconcile_all(&mut self, host: &mut impl HostOperations) -> Result<Option<FullSyncResult>, KernelError> {
         if self.participation.is_first_step() {
             let (kernel, _) = self.read_kernel(host).await?;
-            self.vips.start(&self.ctx, &kernel);
+            self.vips.start(&self.ctx, self.takeover_delay.state(), &kernel);
             self.inherited = InheritedVips::new(self.ctx.now.uptime, &kernel);
             let has_vips = kernel.managed_addresses().next().is_some();
             self.participation.set_answering(has_vips, &mut self.effects);
@@ -441,7 +467,6 @@ impl Agent {
         if !self.ctx.cluster.is_synced() || !self.participation.try_join(&self.ctx, &mut self.effects) {
             return self.renew_inherited_vips(host).await.map(|()| None);
         }
-        self.inherited = InheritedVips::default();
         let Some((config, mut network)) = self.load_config(host).await? else {
             return Ok(None);
         };
@@ -457,16 +482,16 @@ impl Agent {
         };
         let nodes = self.inspect_cluster(&config, &mut network, &mut local);
 
-        self.forwarding.update_peers(&self.ctx, &network, &config, &local.meta);
-        let lacks_proxy_rules = self.forwarding.lacks_kube_proxy(&self.ctx);
-        self.ctx.update_takeover_delay(lacks_proxy_rules);
+        self.dsr.update_peers(&self.ctx, &network, &config, &local.meta);
         let ctx = &self.ctx;
-        self.bypass.watch_nodes(ctx, self.forwarding.adopt_previous_peers(ctx));
-        self.forwarding.update_health(ctx, &nodes.candidates);
-        self.forwarding.set_netmasks(&nodes.netmasks);
+        self.takeover_delay.choose_delay(ctx, self.dsr.lacks_kube_proxy(ctx));
+        self.bypass.watch_nodes(ctx, self.dsr.adopt_previous_peers(ctx));
+        self.dsr.update_health(ctx, &nodes.candidates);
+        self.dsr.set_netmasks(&nodes.netmasks);
         self.bypass.update_health(ctx, &nodes.candidates);
 
         // Elect an owner for every VIP.
+        self.inherited = InheritedVips::default();
         let reserved = self.vips.prepare_election(ctx, &network, &nodes);
         let mut last_sync = FullSyncResult {
             config,
@@ -475,9 +500,9 @@ impl Agent {
             reserved,
         };
         self.place_vips(host, &last_sync, ReconcileScope::All).await;
-        self.update_status(&last_sync.network, Some(&last_sync.config));
-        let visibility = traffic_inputs::visibility(self.port_filter.has_kube_proxy(), &last_sync.network.kernel);
-        traffic_inputs::send_visibility(&self.ctx, visibility, &mut self.effects);
+        let visibility =
+            tables::traffic_inputs::visibility(self.port_filter.has_kube_proxy(), &last_sync.network.kernel);
+        tables::traffic_inputs::send_visibility(&self.ctx, visibility, &mut self.effects);
 
         // Publish this node's metadata last, because it makes the peers release the VIPs that have moved here.
         let routed_count = self.vips.routed_vips().len();
@@ -486,9 +511,10 @@ impl Agent {
             handback_count: self.vips.handback_count(),
             advertises_nothing: self.ctx.job_results.unadvertised.len() >= routed_count.max(1),
             advertises_all: self.ctx.job_results.sessions.is_some() && self.ctx.job_results.unadvertised.is_empty(),
-            ..self.forwarding.complete_meta(&self.ctx, local.meta)
+            ..self.dsr.complete_meta(&self.ctx, local.meta)
         };
         self.participation.publish_meta(meta, &mut self.effects);
+        self.update_status(&last_sync.network, Some(&last_sync.config));
 
         self.effects.requeue_all(self.ctx.now.uptime + FULL_SYNC_INTERVAL);
         last_sync.network.vips = KernelVips::default();
@@ -528,7 +554,8 @@ impl Agent {
         network.eligibility.extend(mistaken);
 
         let proxy = self.participation.service_proxy(ctx, &network.kernel);
-        self.replies.set_routing(ctx, ReplyRouting::for_network(network, proxy));
+        let routing = ReturnRouting::for_network(network, ctx.cluster.groups(), proxy);
+        self.return_routing.set_routing(&mut ctx.tables, routing);
         self.health.update_subnets(ctx, network, config);
         network.eligibility.extend(self.health.restrictions());
         let withdrawn = self.participation.find_restrictions(ctx, network, effects);
@@ -578,8 +605,9 @@ impl Agent {
 
         if !self.config_selector.is_dummy_ready(&config, &kernel) {
             let name = &config.dummy_interface;
-            let link = host.ensure_dummy(name)?;
-            self.config_selector.use_dummy(name, &link, &mut self.effects);
+            if let Some(link) = self.ensure_dummy(host, name) {
+                self.config_selector.use_dummy(name, &link, &mut self.effects);
+            }
             (kernel, paused_links) = self.read_kernel(host).await?;
         }
 
@@ -589,7 +617,7 @@ impl Agent {
             .link_by_name(CALICO_DUMMY_INTERFACE)
             .is_some_and(|link| link.is_up);
         if self.calico.uses_interface() && !(used_interface && is_up) {
-            host.ensure_dummy(CALICO_DUMMY_INTERFACE)?;
+            self.ensure_dummy(host, CALICO_DUMMY_INTERFACE);
             (kernel, paused_links) = self.read_kernel(host).await?;
         }
 
@@ -599,6 +627,13 @@ impl Agent {
             ..self.vips.find_vips(&self.ctx, &config, kernel)
         };
         Ok(Some((config, network)))
+    }
+
+    /// Sets up an interface for routed VIPs. If that fails, the full sync continues, because local VIPs don't need it.
+    fn ensure_dummy(&mut self, host: &mut impl HostOperations, name: &str) -> Option<DummyLink> {
+        let Self { ctx, effects, .. } = self;
+        let record = |error: &KernelError| self.sync_failures.record_missing_dummy(ctx, error, effects);
+        host.ensure_dummy(name).inspect_err(record).ok()
     }
 
     /// Elects the owners of the VIPs in `scope`, adds or removes this node's addresses, and announces the result.
@@ -616,28 +651,29 @@ impl Agent {
         let (nodes, eligibility) = (&last_sync.nodes, &last_sync.network.eligibility);
         self.peers
             .update_peer_vips(ctx, self.vips.plan(), &decision.plan, &decision.scope, effects);
+        let delay = self.takeover_delay.state();
         self.peers
-            .update_probe_targets(ctx, &decision.plan, &decision.scope, nodes, eligibility, effects);
+            .update_probe_targets(delay, &decision.plan, &decision.scope, nodes, eligibility, effects);
 
         // Write the nftables rules before adding addresses, because open connections need them as soon as the first
         // packet arrives.
-        if self.forwarding.apply_plan(ctx, &decision) {
+        if self.dsr.apply_plan(ctx, &decision) {
             self.mark_dead_peers();
         }
-        self.sync_table(host, OwnedTable::Flows).await;
+        self.sync_table(host, OwnedTable::Dsr).await;
         let scope = &decision.scope;
         if self.port_filter.reconcile(&self.ctx, last_sync, scope) {
             self.sync_table(host, OwnedTable::Ports).await;
         }
-        if self.replies.has_routes() {
-            self.sync_table(host, OwnedTable::Replies).await;
+        if self.return_routing.has_routes() {
+            self.sync_table(host, OwnedTable::ReturnRouting).await;
         }
 
         // Apply the address changes, and announce them to the neighbours immediately.
         let applied = host.change_addresses(changes).await;
         let Self { ctx, effects, vips, .. } = self;
         ctx.now = host.now();
-        self.replies.handle_address_changes(ctx, &applied);
+        self.return_routing.handle_address_changes(&mut ctx.tables, &applied);
         let announced = vips.handle_kernel_results(ctx, last_sync, &decision, &applied, effects);
         self.flush_effects(host).await;
 
@@ -653,7 +689,7 @@ impl Agent {
         self.reporter
             .emit_vip_events(ctx, vips, &self.port_filter, &decision, effects);
         self.reporter.record_takeovers(ctx, &decision, started_at);
-        calico_guard::review_refusals(ctx, &decision, effects);
+        guards::calico_guard::review_refusals(ctx, &decision, effects);
         vips.commit_decision(ctx, decision);
         if !vips.families_in_use(ctx).is_subset(&last_sync.nodes.probed_families) {
             // This is the first VIP in its IP family. A full sync starts the continuous probes in that family.
@@ -667,12 +703,12 @@ impl Agent {
     async fn update_dataplane(&mut self, host: &mut impl HostOperations, is_full_sync: bool) {
         let Self { ctx, effects, .. } = self;
         let changed = ctx.cluster.take_changed_services();
-        traffic_inputs::send_services(ctx, &changed, effects);
+        tables::traffic_inputs::send_services(ctx, &changed, effects);
         self.port_filter.update_endpoints(ctx, &changed);
         let placements = &self.vips.plan().placements;
         let has_placed_all = is_full_sync && self.last_sync.is_some();
         if !has_placed_all {
-            self.forwarding.reconcile_services(ctx, &changed, placements);
+            self.dsr.reconcile_services(ctx, &changed, placements);
         }
 
         let has_joined = self.participation.has_joined();
@@ -688,17 +724,21 @@ impl Agent {
         if is_full_sync {
             self.mark_dead_peers();
         }
-        self.sync_table(host, OwnedTable::Flows).await;
-        self.forwarding.schedule_removals(&self.ctx, &mut self.effects);
-        self.forwarding.report_status(&self.ctx, &mut self.effects);
-        let add_forwarding = |meta| self.forwarding.complete_meta(&self.ctx, meta);
-        self.participation.amend_meta(add_forwarding, &mut self.effects);
+        self.sync_table(host, OwnedTable::Dsr).await;
+        self.dsr.schedule_removals(&self.ctx, &mut self.effects);
+        self.dsr.report_status(&self.ctx, &mut self.effects);
+        let add_dsr = |meta| self.dsr.complete_meta(&self.ctx, meta);
+        let flags = self.participation.election_flags();
+        self.participation.amend_meta(add_dsr, &mut self.effects);
+        if self.participation.election_flags() != flags {
+            self.reporter.request_status_update(self.ctx.now.uptime);
+        }
     }
 
     /// Stops forwarding connections to nodes that don't respond.
     fn mark_dead_peers(&mut self) {
         let is_dead = |node: &str| self.bypass.seems_dead(&self.ctx, node);
-        self.forwarding.mark_dead(&self.ctx, is_dead, &mut self.effects);
+        self.dsr.mark_dead(&self.ctx, is_dead, &mut self.effects);
     }
 
     /// Starts the periodic announcements, probes and background jobs that are due.
@@ -712,8 +752,8 @@ impl Agent {
 
         let tables = ctx.tables.fingerprints();
         if self.jobs.start_table_check(ctx.now.uptime, !tables.is_empty()) {
-            let has_flows = ctx.tables.has_table(OwnedTable::Flows);
-            let probes = has_flows.then(|| self.forwarding.begin_check(ctx));
+            let has_flows = ctx.tables.has_table(OwnedTable::Dsr);
+            let probes = has_flows.then(|| self.dsr.begin_check(ctx, self.takeover_delay.state()));
             effects.push(Effect::StartJob(Job::CheckTables(tables, probes)));
         }
 
@@ -721,8 +761,8 @@ impl Agent {
             status: self.reporter.status(),
             suspects: self.bypass.suspects(),
             routed: self.vips.routed_vips(),
-            unnumbered: self.replies.unnumbered_subnets(self.vips.local_vips()),
-            gateways: self.replies.gateways_in_use(self.vips.local_vips()),
+            unnumbered: self.return_routing.unnumbered_subnets(self.vips.local_vips()),
+            gateways: self.return_routing.gateways_in_use(self.vips.local_vips()),
             is_isolated: self.peers.is_isolated(),
         };
         for job in self.jobs.start_due_jobs(ctx, &job_inputs) {
@@ -737,8 +777,9 @@ impl Agent {
         network.eligibility.extend(exclusion.into_iter().chain([unconfigured]));
 
         self.participation.leave_elections(&mut self.effects);
+        self.inherited = InheritedVips::default();
         self.vips.withdraw_all(&self.ctx, &mut self.effects);
-        self.reporter.has_placed_vips = false;
+        self.reporter.forget_placements();
         self.remove_addresses(
             host,
             diff_addresses(&BTreeSet::new(), &network.vips),
@@ -746,11 +787,12 @@ impl Agent {
         )
         .await;
 
-        self.forwarding.clear();
+        self.dsr.clear();
         self.health = HealthController::default();
         self.port_filter.clear();
-        traffic_inputs::send_visibility(&self.ctx, Visibility::Deselected, &mut self.effects);
-        self.replies.set_routing(&mut self.ctx, ReplyRouting::default());
+        tables::traffic_inputs::send_visibility(&self.ctx, Visibility::Deselected, &mut self.effects);
+        self.return_routing
+            .set_routing(&mut self.ctx.tables, ReturnRouting::default());
         self.config_selector.remove_dummy(&mut self.effects);
         self.calico.remove_interface(&mut self.effects);
         self.ctx.metrics.local_subnets.set(0);
@@ -770,28 +812,12 @@ impl Agent {
             .keys()
             .map(String::as_str)
             .filter(|member| *member == ctx.node_name() || !self.peers.is_gossip_silent());
-        let proxy = self.participation.service_proxy(ctx, kernel);
         let input = StatusInput {
             node: ctx.node_name(),
             members: members.collect(),
             dead_nodes: self.bypass.dead_nodes().collect(),
             configuration: self.config_selector.agent_name(),
-            problem: self.config_selector.problem(),
-            proxy_fault: ctx.job_results.proxy_fault.zip(ctx.settings.proxy_port),
-            proxy,
-            not_ready_problem: self.participation.problem(ctx),
-            identity_problem: self.identity.problem(),
-            health_problem: self.health_problem(),
-            closed_port_problem: self.peers.closed_port_problem(),
-            open_ports_problem: self.port_filter.problem(),
-            reply_routing_problem: self.replies.problem(ctx, self.vips.local_vips(), proxy),
-            watch_problem: ctx.interrupted_watches.problem(),
-            exceeded_limits: self.exceeded_limits(),
-            answers_arp_for_all: config.is_some_and(|config| {
-                plan::subnets_by_interface(network, config)
-                    .into_keys()
-                    .any(|interface| peer_view.arp_flux_interfaces.contains(&interface))
-            }),
+            problems: &self.collect_problems(network, config),
             config,
             network,
             plan: self.vips.plan(),
@@ -805,47 +831,46 @@ impl Agent {
             history: self.reporter.history(),
         };
 
-        let demoted = self.peers.demoted_subnets().filter(|_| config.is_some());
+        let penalties = self.peers.own_penalties().iter().filter(|_| config.is_some());
+        let penalties = penalties.map(|(subnet, penalty)| (subnet.to_string(), u32::from(*penalty)));
         let status = LBNodeStatus {
-            demoted_subnets: demoted.map(ToString::to_string).collect(),
-            forwarding: Some(self.forwarding.status(ctx)),
+            demoted_subnets: penalties.clone().map(|(subnet, _)| subnet).collect(),
+            election: Some(ElectionInputs {
+                flags: self.participation.election_flags(),
+                penalties: penalties.collect(),
+            }),
+            forwarding: Some(self.dsr.status(ctx)),
+            dsr_fallback_ports: self.dsr.list_fallback_ports(),
             outdated_peers: ctx
                 .outdated_peers()
                 .take(MAX_OUTDATED_PEERS)
                 .map(ToOwned::to_owned)
                 .collect(),
             enforces_source_ranges: self.port_filter.enforces_source_ranges(ctx),
-            pod_affinity: Some(self.forwarding.pod_affinity().to_owned()),
+            pod_affinity: Some(self.dsr.pod_affinity().to_owned()),
             ..lbnode_status::build_status(&input)
         };
         ctx.metrics.set_problems(&status.problems);
         self.reporter.set_status(ctx.now.uptime, status);
     }
 
-    /// Describes the exceeded limits, apart from those on the LBNode's own lists.
-    fn exceeded_limits(&self) -> Vec<String> {
-        let cluster = &self.ctx.cluster;
-        let node = cluster.node(self.ctx.node_name());
-        let exceeded = [
-            limits::NODE_LABELS.check(cluster.local_labels().len()),
-            node.and_then(|node| limits::NODE_ADDRESSES.check(node.addresses().count())),
-            limits::API_SERVER_ADDRESSES.check(cluster.api_server_addresses().count()),
-            self.peers.exceeded_limit(),
-            self.forwarding.exceeded_limit(),
-            self.bypass.exceeded_limit(),
-        ];
-        exceeded.into_iter().flatten().collect()
-    }
-
-    fn health_problem(&self) -> Option<String> {
+    /// Asks each component for its problems.
+    fn collect_problems(&self, network: &NodeNetwork, config: Option<&NodeConfig>) -> Vec<NodeProblem> {
         let ctx = &self.ctx;
-        let problem = self.health.problem(ctx)?;
-        match self.peers.agent_without_ranking(ctx) {
-            Some(node) if ctx.settings.rank_by_health => Some(format!(
-                "{problem}. Its addresses stay, because the agent of {node} does not rank by health"
-            )),
-            _ => Some(problem),
-        }
+        let proxy = self.participation.service_proxy(ctx, &network.kernel);
+
+        let mut problems = ctx.problems();
+        problems.extend(self.sync_failures.problem());
+        problems.extend(self.config_selector.problems(ctx, network, config));
+        problems.extend(self.participation.problems(ctx, network));
+        problems.extend(self.identity.problem());
+        problems.extend(self.peers.problems());
+        problems.extend(self.health.problems(ctx, self.peers.agent_without_ranking(ctx)));
+        problems.extend(self.dsr.problems());
+        problems.extend(self.port_filter.problems());
+        problems.extend(self.bypass.problems());
+        problems.extend(self.return_routing.problems(ctx, self.vips.local_vips(), proxy));
+        problems
     }
 
     /// Executes the pending effects, and lists the kernel's links, addresses and default routes. Also returns the
@@ -858,7 +883,9 @@ impl Agent {
         self.flush_effects(host).await;
         let kernel = host.snapshot().await?;
         self.ctx.now = host.now();
-        let paused_links = self.ctx.withhold_carrier_losses(&kernel, &mut self.effects);
+        let paused_links = self
+            .takeover_delay
+            .withhold_carrier_losses(&self.ctx, &kernel, &mut self.effects);
         Ok((kernel, paused_links))
     }
 
@@ -890,16 +917,16 @@ impl Agent {
     fn next_table_change(&mut self, table: OwnedTable) -> Option<TableChange> {
         let now = self.ctx.now.uptime;
         self.ctx.tables.begin_write(now, table, |mode| match table {
-            OwnedTable::Flows => {
-                let is_enabled = self.ctx.settings.forward_connections;
-                let update = self.forwarding.next_update(now, is_enabled, mode)?;
-                Some(TableChange::Flows(Box::new(update)))
+            OwnedTable::Dsr => {
+                let is_enabled = self.ctx.settings.is_dsr_enabled;
+                let update = self.dsr.next_update(now, is_enabled, mode)?;
+                Some(TableChange::Dsr(Box::new(update)))
             }
             OwnedTable::Ports => self.port_filter.next_change(mode).map(TableChange::Ports),
             OwnedTable::Bypass => self.bypass.next_change(mode).map(TableChange::Bypass),
-            OwnedTable::Replies => {
-                let routing = self.replies.next_change(mode)?;
-                Some(TableChange::Replies(routing, self.ctx.settings.reply_routing))
+            OwnedTable::ReturnRouting => {
+                let routing = self.return_routing.next_change(mode)?;
+                Some(TableChange::ReturnRouting(routing, self.ctx.settings.return_routing))
             }
         })
     }

@@ -4,18 +4,18 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context;
+use bgp::config::sidecar;
+use bgp::status::DaemonSocket;
 use clap::Parser;
+use dataplane::kube_proxy;
+use dataplane::return_routing::{MarkMask, RoutingSettings};
+use dataplane::traffic::TrafficMetrics;
+use k8s_openapi::jiff::Timestamp;
 use lbnodeagent::agent::AgentSettings;
-use lbnodeagent::api_address;
-use lbnodeagent::bgp::config::sidecar;
-use lbnodeagent::bgp::status::DaemonSocket;
-use lbnodeagent::dataplane::kube_proxy;
-use lbnodeagent::dataplane::reply_routing::{MarkMask, RoutingSettings};
-use lbnodeagent::dataplane::traffic::TrafficMetrics;
-use lbnodeagent::liveness::members::{GossipKeys, MEMBERLIST_LOG_FILTER};
 use lbnodeagent::report::metrics::AgentMetrics;
 use lbnodeagent::runtime;
-use lbnodeagent::vips::host_vip;
+use linux::host_vip;
+use liveness::gossip::{GossipKeys, MEMBERLIST_LOG_FILTER};
 
 /// Announces Service VIPs from this node.
 #[derive(Parser)]
@@ -102,7 +102,7 @@ const WORKER_THREADS: usize = 2;
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os().skip(1).peekable();
     if arguments.next_if(|argument| argument == "api-address").is_some() {
-        return api_address::run(std::iter::once("lbnodeagent api-address".into()).chain(arguments));
+        return control_plane_vip::run(std::iter::once("lbnodeagent api-address".into()).chain(arguments));
     }
 
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -133,7 +133,7 @@ async fn run() -> anyhow::Result<()> {
     let traffic = TrafficMetrics::default();
     let mut registry = metrics.registry();
     registry.register_collector(Box::new(traffic.clone()));
-    let state_key = daemon::StateKey::from_gossip_key(&flags.gossip_key)?;
+    let state_key = daemon::StateKey::from_gossip_key(&flags.gossip_key, Timestamp::now())?;
     let listen = &flags.common.listen;
     let http_handles = daemon::serve_http(listen, Some(flags.host), registry, &client, &state_key).await?;
     let keys = GossipKeys::new(flags.gossip_key.as_bytes(), secondary_keys).context("ML_GROUP")?;
@@ -151,10 +151,10 @@ async fn run() -> anyhow::Result<()> {
         count_traffic: flags.count_traffic,
         takeover_delay: flags.takeover_delay_seconds.map(u64::from).map(Duration::from_secs),
         arp_burst_rate: flags.arp_burst_rate,
-        forward_connections: flags.send_flows_on,
+        is_dsr_enabled: flags.send_flows_on,
         reset_after_seconds: flags.reset_after_seconds,
         proxy_port: Some(flags.kube_proxy_health_port).filter(|port| *port > 0),
-        reply_routing: RoutingSettings {
+        return_routing: RoutingSettings {
             mark_mask: flags.reply_mark_mask,
             rule_priority: flags.reply_rule_priority,
             first_table: flags.reply_first_table,

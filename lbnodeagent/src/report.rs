@@ -5,4 +5,5 @@ pub mod event_dedup;
 pub mod event_messages;
 pub mod lbnode_status;
 pub mod metrics;
+pub(crate) mod node_problems;
 mod unadvertised_vips;

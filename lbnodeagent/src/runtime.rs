@@ -8,11 +8,21 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
+use bgp::expected_restart;
 use crds::event::LBNODEAGENT;
 use crds::state::AgentState;
 use daemon::{
     EventRecorder, Readiness, StateRequest, StateRequestReceiver, WatchSelector, spawn_watch, spawn_watch_with_status,
 };
+use dataplane::dsr::DsrCheckResult;
+use dataplane::dsr::health::HopProbe;
+use dataplane::health_prober::HealthProber;
+use dataplane::port_filter::drop_counter::DropCounter;
+use dataplane::return_routing::{arp_check, gateway_check};
+use dataplane::table_change::{TableChange, read_fingerprint};
+use dataplane::table_writer::WriteOutcome;
+use dataplane::traffic::{TrafficMetrics, TrafficThread};
+use dataplane::{dsr, host_ports, kube_proxy};
 use decisions::Uptime;
 use decisions::placement::api_cache::{self, WatchEvent};
 use futures::future::{FutureExt, LocalBoxFuture, OptionFuture};
@@ -20,40 +30,29 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use kube::api::Api;
+use linux::kernel::{
+    AddressChange, AddressChangeResult, DummyLink, KernelAddress, KernelClient, KernelError, KernelSnapshot,
+};
+use linux::neighbor::{AnnounceSchedule, AnnounceTarget, NeighborAnnouncer};
+use linux::reannounce::AnnouncedVips;
+use linux::{conflict_probe, foreign_claims, router_solicitation};
+use liveness::allowlist::PeerAllowlist;
+use liveness::dead_nodes::prober::probe_host;
+use liveness::detector::packet::PacketKeys;
+use liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTimings};
+use liveness::gossip::{GOSSIP_PORT, GossipConfig, GossipKeys, LiveMembers, Membership, NodeMeta, PeerAddresses};
+use liveness::health::round::{HealthReadings, HealthRound};
+use liveness::isolation;
+use liveness::source_selector::SourceSelector;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, MissedTickBehavior, sleep_until};
 
 use crate::agent::{Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView};
-use crate::dataplane::forwarding::health::HopProbe;
-use crate::dataplane::forwarding::{self, ForwardingCheckResult};
-use crate::dataplane::health_prober::HealthProber;
-use crate::dataplane::port_filter::drop_counter::DropCounter;
-use crate::dataplane::reply_routing::{arp_check, gateway_check};
-use crate::dataplane::table_change::{TableChange, read_fingerprint};
-use crate::dataplane::table_writer::WriteOutcome;
-use crate::dataplane::traffic::{TrafficMetrics, TrafficThread};
-use crate::dataplane::{host_ports, kube_proxy};
-use crate::liveness::allowlist::PeerAllowlist;
-use crate::liveness::dead_nodes::prober::probe_host;
-use crate::liveness::detector::packet::PacketKeys;
-use crate::liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTimings};
-use crate::liveness::health::round::{HealthReadings, HealthRound};
-use crate::liveness::members::{
-    GOSSIP_PORT, GossipConfig, GossipKeys, LiveMembers, Membership, NodeMeta, PeerAddresses,
-};
-use crate::liveness::source_selector::SourceSelector;
-use crate::liveness::{expected_restart, isolation};
 use crate::report::bgp_monitor::DaemonSnapshot;
 use crate::report::lbnode_status::write_status;
 use crate::report::metrics::AgentMetrics;
-use crate::vips::kernel::{
-    AddressChange, AddressChangeResult, DummyLink, KernelAddress, KernelClient, KernelError, KernelSnapshot,
-};
-use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget, NeighborAnnouncer};
-use crate::vips::reannounce::AnnouncedVips;
-use crate::vips::{conflict_probe, foreign_claims, router_solicitation};
 
 /// How often the agent checks whether probes and gossip are still arriving from other nodes.
 const INBOUND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -209,7 +208,10 @@ fn start_agent(host: &LinuxHost<'_>, settings: AgentSettings, metrics: AgentMetr
     // Check for kube-proxy's rules before joining the elections, or this node could take VIPs that it can't serve.
     let proxy_rules = JobResult::ProxyRules(kube_proxy::has_kernel_rules(host.settings.host));
     agent.handle_input(host.now(), AgentInput::JobDone(proxy_rules));
-    agent.handle_input(host.now(), AgentInput::PreviousPeers(forwarding::nft::read_peers()));
+    // The first port filter would otherwise lack the previous agent's protection against host ports.
+    let host_ports = JobResult::HostPorts(host_ports::has_host_ports());
+    agent.handle_input(host.now(), AgentInput::JobDone(host_ports));
+    agent.handle_input(host.now(), AgentInput::PreviousPeers(dsr::nft::read_peers()));
     agent
 }
 
@@ -589,24 +591,25 @@ async fn run_job(
     match job {
         Job::WriteLbNode(node_uid, status) => {
             let AgentSettings { namespace, node, .. } = settings;
-            let key = settings.state_key.get();
+            let key = &settings.state_key;
             JobResult::LbNode(write_status(client, namespace, node, node_uid.as_deref(), &status, key).await)
         }
         Job::ProbeSuspect(name, suspect) => JobResult::Suspect(name, suspect, probe_host(suspect.address).await),
         Job::WriteTable(change) => JobResult::TableWritten(change.table(), write_table(change, drops).await),
         Job::CheckTables(mut tables, probes) => {
-            let forwarding = OptionFuture::from(probes.map(|probes| check_forwarding(announcer, probes))).await;
+            let forwarding = OptionFuture::from(probes.map(|probes| check_dsr(announcer, probes))).await;
             let read = spawn_blocking(move || {
                 drops.update_metric();
                 // Ignore tables that can't be read, because a failed dump doesn't prove that a table is gone.
                 tables.retain(|(table, expected)| read_fingerprint(*table).is_ok_and(|actual| actual != *expected));
-                (tables, kube_proxy::has_kernel_rules(host))
+                (tables, kube_proxy::has_kernel_rules(host), host_ports::has_host_ports())
             });
-            let (mismatches, has_proxy_rules) = read.await.unwrap_or_default();
+            let (mismatches, has_proxy_rules, has_host_ports) = read.await.unwrap_or_default();
             JobResult::TablesChecked {
                 mismatches,
                 forwarding,
                 has_proxy_rules,
+                has_host_ports,
             }
         }
         Job::CheckGateways(gateways, turn) => {
@@ -626,26 +629,26 @@ async fn run_job(
     }
 }
 
-async fn check_forwarding(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) -> ForwardingCheckResult {
-    let result = forwarding::hop_probe::run_probes(announcer, &probes).await;
+async fn check_dsr(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) -> DsrCheckResult {
+    let result = dsr::hop_probe::run_probes(announcer, &probes).await;
     let result = result.inspect_err(|error| tracing::debug!(%error, "cannot run the DSR probes"));
 
-    let counters = forwarding::nft::read_all_counters();
+    let counters = dsr::nft::read_all_counters();
     for family in counters.keys() {
-        forwarding::lease::renew(announcer, *family);
+        dsr::lease::renew(announcer, *family);
     }
 
     // Finding the masquerade mark means reading all of kube-proxy's chains, which is slow in a large cluster.
     let families: Vec<_> = counters.keys().copied().collect();
     let read_mark = |family| Some((family, kube_proxy::masquerade_mark(family)?));
     let marks = spawn_blocking(move || families.into_iter().filter_map(read_mark).collect());
-    ForwardingCheckResult {
+    DsrCheckResult {
         probes: result.unwrap_or_default(),
         marks: marks.await.unwrap_or_default(),
-        blocked_ports: counters
+        fallback_answers: counters
             .keys()
             .copied()
-            .flat_map(forwarding::nft::read_blocked_ports)
+            .flat_map(dsr::nft::read_fallback_answers)
             .collect(),
         counters,
     }

@@ -40,6 +40,7 @@ mod simulation {
     mod api_outages;
     mod arp_handling;
     mod detector_scale;
+    mod election_inputs;
     mod failures;
     mod fault_pairs;
     mod flapping_cable;

@@ -199,8 +199,8 @@ const SERVICE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::NoSourceRange,
             EventSource::NodeAgent,
-            "The Service has [source ranges](services.md#allow-only-some-clients), but none in this VIP's IP family. \
-             The message says whether the node refuses outside clients.",
+            "The Service has [source ranges](services.md#allow-only-some-clients), but none in this VIP's IP family, \
+             or only in an annotation that the node can't enforce. The message says whether clients are refused.",
         ),
         warning_entry(
             Reason::LimitExceeded,
@@ -215,7 +215,7 @@ const SERVICE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::ForwardingOff,
             EventSource::NodeAgent,
-            "A NetworkPolicy or a node's firewall stopped a client, so a port is [served without \
+            "A NetworkPolicy or firewall admits a client only with a node's IP, so a port is [served without \
              DSR](dsr-reference.md#network-policies) for five minutes.",
         ),
         warning_entry(

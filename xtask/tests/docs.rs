@@ -203,7 +203,7 @@ fn commands_name_foreign_resources_with_their_group() {
 #[test]
 fn emitted_events_are_documented() {
     let mut emitted = BTreeSet::new();
-    for source in ["allocator/src", "decisions/src", "lbnodeagent/src"]
+    for source in ["allocator/src", "decisions/src", "lbnodeagent"]
         .iter()
         .flat_map(|path| source_files(&repo_root().join(path)))
     {
@@ -307,7 +307,8 @@ fn example_groups_do_not_overlap_the_first_group() {
 /// External crates in the manifests of the workspace.
 fn member_dependencies() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for entry in fs::read_dir(repo_root()).unwrap() {
+    let directories = [repo_root().to_owned(), repo_root().join("lbnodeagent")];
+    for entry in directories.iter().flat_map(|path| fs::read_dir(path).unwrap()) {
         let manifest = entry.unwrap().path().join("Cargo.toml");
         let Ok(text) = fs::read_to_string(manifest) else {
             continue;
@@ -334,7 +335,8 @@ fn dependency_table_matches_manifests() {
     let (_, shared) = manifest.split_once("[workspace.dependencies]\n").unwrap();
     let (members, external): (Vec<_>, Vec<_>) = shared
         .lines()
-        .take_while(|line| !line.is_empty())
+        .take_while(|line| !line.starts_with('['))
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .partition(|line| line.contains("path = "));
 
     let dependency_name = |line: &str| line.split(' ').next().unwrap().to_owned();

@@ -1,4 +1,4 @@
-//! Modules with the same parent do not import each other in a circle, in any directory of the product.
+//! Modules with the same parent do not import each other in a circle, in any directory of the workspace.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,27 +11,39 @@ use regex::Regex;
 static IMPORT: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"\b(crate::|(?:super::)+)((?:\w+::)*)(?:(\w+)|\{([^;]*)\})").unwrap());
 
-const PRODUCT_CRATES: &str = "allocator crds daemon decisions ipam kubectl-purelb lbnodeagent";
-
 /// Each module, and the siblings that it or its submodules import. A module is named by its path.
 type ImportGraph = BTreeMap<Vec<String>, BTreeSet<Vec<String>>>;
 
 #[test]
 fn module_imports_have_no_cycles() {
     let mut graph = ImportGraph::new();
-    for name in PRODUCT_CRATES.split(' ') {
-        let sources = xtask::repo_root().join(name).join("src");
-        add_directory(&mut graph, &sources, &[name.to_owned()]);
+    for name in workspace_list("members") {
+        let sources = xtask::repo_root().join(&name).join("src");
+        add_directory(&mut graph, &sources, &[name]);
     }
 
-    let forwarding = |name| {
-        ["lbnodeagent", "dataplane", "forwarding", name]
-            .map(str::to_owned)
-            .to_vec()
-    };
-    assert!(graph[&forwarding("nft")].contains(&forwarding("rules")));
+    let dsr = |name| ["lbnodeagent/dataplane", "dsr", name].map(str::to_owned).to_vec();
+    assert!(graph[&dsr("nft")].contains(&dsr("rules")));
     let cycles = find_cycles(graph);
     assert!(cycles.is_empty(), "these import each other: {cycles:#?}");
+}
+
+/// Returns a list of directories from the workspace's Cargo.toml.
+fn workspace_list(key: &str) -> Vec<String> {
+    let manifest = fs::read_to_string(xtask::repo_root().join("Cargo.toml")).unwrap();
+    let (_, rest) = manifest.split_once(&format!("\n{key} = [")).unwrap();
+    let (list, _) = rest.split_once(']').unwrap();
+    list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
+/// Without an entry in the release profile, a new crate would silently be optimised for size.
+#[test]
+fn product_crates_are_optimised_for_speed() {
+    let manifest = fs::read_to_string(xtask::repo_root().join("Cargo.toml")).unwrap();
+    for directory in workspace_list("default-members") {
+        let entry = format!("\n{} = {{ opt-level = 3 }}", directory.replace('/', "-"));
+        assert!(manifest.contains(&entry), "add this to the release profile: {entry}");
+    }
 }
 
 fn add_directory(graph: &mut ImportGraph, directory: &Path, parent: &[String]) {

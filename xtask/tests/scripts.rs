@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use xtask::repo_root;
 
 /// Creates an empty directory for a test.
@@ -119,13 +119,7 @@ fn short_tiers_need_no_slow_tools_and_name_the_rest() {
         "chromium",
         "qemu",
     ];
-    let only_smoke = [
-        "helm/build",
-        "images/routing",
-        "monitoring/prom",
-        "--test labs",
-        "cross-check",
-    ];
+    let only_smoke = ["helm/build", "images/routing", "monitoring/prom", "cross-check"];
     let tiers = [
         ("test", "cargo fmt", [&slow[..], &only_smoke].concat()),
         ("smoke", "charts/test", slow.to_vec()),
@@ -136,7 +130,7 @@ fn short_tiers_need_no_slow_tools_and_name_the_rest() {
         for tool in forbidden {
             assert!(!commands.contains(tool), "make {target} needs {tool}");
         }
-        for part in [own_part, "--lib", "--test simulation", "e2e/labs"] {
+        for part in [own_part, "e2e/labs"] {
             assert!(commands.contains(part), "make {target} lacks {part}");
         }
         assert!(commands.ends_with(": sudo make test-all"), "{commands}");
@@ -159,24 +153,29 @@ fn option_values<'a>(command: &'a str, option: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn make_test_and_smoke_run_each_program_of_make_unit_once() {
-    let programs = |targets| {
-        let mut programs = Vec::new();
-        for command in cargo_test_runs(targets) {
-            let is_without_dup = command.contains("PURELB_WITHOUT_DUP");
-            let names = [option_values(&command, "--test"), option_values(&command, "--bin")].concat();
-            let names = names.into_iter().chain(command.matches("--doc"));
-            programs.extend(names.map(|name| (name.to_owned(), is_without_dup)));
-        }
-        programs.retain(|(name, _)| name != "simulation");
-        programs.sort();
-        programs
-    };
-
-    let expected = programs("unit");
+fn make_test_and_smoke_run_every_test_program() {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["metadata", "--frozen", "--no-deps", "--format-version=1"]);
+    let metadata: Value = serde_json::from_slice(&cargo.output().unwrap().stdout).unwrap();
+    let packages = metadata["packages"].as_array().unwrap();
+    let targets = packages
+        .iter()
+        .flat_map(|package| package["targets"].as_array().unwrap());
+    let programs = targets.filter(|target| target["kind"][0] == "test" && target["name"] != "labs");
+    let expected: BTreeSet<&str> = programs.map(|target| target["name"].as_str().unwrap()).collect();
     assert!(expected.len() > 20, "{expected:?}");
-    assert_eq!(programs("test smoke"), expected);
-    assert!(programs("test").contains(&("controller".to_owned(), false)));
+
+    let runs = cargo_test_runs("test smoke").join(" ");
+    assert_eq!(BTreeSet::from_iter(option_values(&runs, "--test")), expected);
+    assert!(runs.contains(" --lib ") && runs.contains(" --doc"), "{runs}");
+}
+
+#[test]
+fn nothing_compiles_beside_tests() {
+    for command in make_dry_run("test smoke test-all") {
+        let is_in_background = command.replace("&&", "").replace(">&", "").contains('&');
+        assert!(!is_in_background, "{command}");
+    }
 }
 
 #[test]
@@ -195,44 +194,6 @@ fn full_runs_ask_for_all_seeds() {
     }
 }
 
-/// The commands with which `make test` and `make smoke` run the tests that `selection` selects.
-fn divided_runs(selection: &str) -> [String; 2] {
-    ["test", "smoke"].map(|target| {
-        let mut runs = cargo_test_runs(target);
-        runs.retain(|command| command.contains(selection));
-        assert_eq!(runs.len(), 1, "make {target}: {runs:?}");
-        runs.remove(0)
-    })
-}
-
-#[test]
-fn make_smoke_runs_the_libraries_that_make_test_excludes() {
-    let [quick, smoke] = divided_runs(" --lib ");
-    let excluded = option_values(&quick, "--exclude").join(" ");
-    assert!(smoke.contains(&format!("only-packages\", \"{excluded}\"]")), "{smoke}");
-
-    for (package, is_run) in [("kubectl-purelb", true), ("fuzz", true), ("purelb", false)] {
-        let mut runner = Command::new(repo_root().join(".ci/only-packages"));
-        runner.args([&excluded, "false"]).env("CARGO_PKG_NAME", package);
-        assert_eq!(runner.status().unwrap().success(), !is_run, "{package}");
-    }
-}
-
-#[test]
-fn make_smoke_skips_only_the_simulations_of_make_test() {
-    let [quick, smoke] = divided_runs("--test simulation");
-    let filters: Vec<&str> = quick.split_once(" -- ").unwrap().1.split(' ').collect();
-    assert_eq!(option_values(&smoke, "--skip"), filters);
-
-    // The test program ignores a filter that matches nothing.
-    for filter in filters {
-        let (module, test) = filter.split_once("::").unwrap();
-        let file = repo_root().join(format!("lbnodeagent/tests/simulation/{module}.rs"));
-        let source = fs::read_to_string(file).unwrap_or_default();
-        assert!(source.contains(&format!("#[test]\nfn {test}")), "no test {filter}");
-    }
-}
-
 /// Cargo compiles the workspace anew for each other wrapper, selection of packages, or choice of incremental builds.
 #[test]
 fn test_commands_share_one_build() {
@@ -245,7 +206,7 @@ fn test_commands_share_one_build() {
     let prefix = format!("{}  ", wrapper.display());
     for command in [
         "make check",
-        "make test PARTS='prepare-tests quick-tests controller smoke-programs smoke-units smoke-simulations unit'",
+        "make test PARTS='prepare-tests tests run-simulation run-controller-all-seeds unit'",
         "e2e/labs",
     ] {
         let mut shell = Command::new("sh");
@@ -370,11 +331,7 @@ fn listed_labs_exist_and_are_in_one_tier() {
     let read = |file| fs::read_to_string(repo_root().join(file)).unwrap();
     let (quick, smoke) = (read("e2e/quick.txt"), read("e2e/smoke.txt"));
 
-    let quick_program = read("e2e/tests/quick_labs.rs");
     for lab in quick.lines().filter(|line| !line.starts_with('#')) {
-        let (module, _) = lab.split_once("::").unwrap();
-        let declaration = format!("\nmod {module};");
-        assert!(quick_program.contains(&declaration), "quick_labs.rs lacks {module}");
         assert!(!smoke.lines().any(|line| line == lab), "both lists have {lab}");
     }
 
@@ -386,32 +343,60 @@ fn listed_labs_exist_and_are_in_one_tier() {
     }
 }
 
-/// Runs `e2e/labs` with a cargo that has five labs, prints its arguments, and records two times.
-fn run_shard(shard: &str) -> Output {
-    let bin = temp_dir("shards");
+/// Runs `e2e/labs` in `work` with a cargo that has five labs, prints its arguments, and records two times. The labs in
+/// `failing` fail.
+fn run_labs(work: &Path, shard: &str, arguments: &[&str], failing: &str) -> Output {
     let script = r#"case "$*" in
         build*) ;;
+        *--list*--exact*) all=$*; printf '%s: test\n' ${all##*--exact} ;;
         *--list*) printf '%s: test\n' a b c d e ;;
-        *) echo "$*"; printf '12 s  long\n3 s  short\n' >>"$E2E_TIMES"; exit 7 ;;
+        *) echo "$*"; printf '12 s  long\n3 s  short\n' >>"$E2E_TIMES"
+           [ -z "$FAILING" ] || { printf 'failures:\n    e\nfailures:\n'; printf '    %s\n' $FAILING; exit 7; } ;;
         esac"#;
-    write_script(&bin.join("cargo"), script);
+    write_script(&work.join("cargo"), script);
 
-    let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
+    let path = format!("{}:{}", work.display(), std::env::var("PATH").unwrap());
     let mut labs = Command::new(repo_root().join("e2e/labs"));
-    labs.env("PATH", path).env("SHARD", shard).output().unwrap()
+    labs.args(arguments).env("PATH", path).env("CARGO_TARGET_DIR", work);
+    labs.env("SHARD", shard).env("FAILING", failing).output().unwrap()
+}
+
+#[test]
+fn failed_labs_are_repeated_and_a_pass_is_flaky() {
+    let work = temp_dir("failed-labs");
+    let run = |arguments, failing| {
+        let output = run_labs(&work, "", arguments, failing);
+        (output.status.code().unwrap(), combined_output(&output))
+    };
+
+    let (code, text) = run(&[], "b d");
+    assert!(code == 7 && text.contains("FAILED: b\nFAILED: d\nTo repeat"), "{text}");
+
+    // A run of other labs doesn't forget the failures.
+    let (code, text) = run(&["--exact", "a"], "");
+    assert!(code == 0 && !text.contains("FLAKY"), "{text}");
+
+    let (code, text) = run(&["--failed"], "d");
+    assert!(code == 7 && text.contains("--exact b d\n"), "{text}");
+    assert!(text.contains("FLAKY, passed on retry: b\nFAILED: d\n"), "{text}");
+
+    let (code, text) = run(&["--failed"], "");
+    assert!(code == 0 && text.contains("--exact d\n"), "{text}");
+    assert_eq!(run(&["--failed"], ""), (0, "no lab failed when it last ran\n".into()));
 }
 
 #[test]
 fn shards_run_each_lab_once_and_print_times() {
+    let work = temp_dir("shards");
     for (shard, labs) in [("1/3", "a d"), ("2/3", "b e"), ("3/3", "c")] {
-        let output = run_shard(shard);
+        let output = run_labs(&work, shard, &[], "");
         let text = combined_output(&output);
         let end = format!(" -- --exact {labs}\n3 s  short\n12 s  long\n");
-        assert!(output.status.code() == Some(7) && text.ends_with(&end), "{text}");
+        assert!(output.status.success() && text.ends_with(&end), "{text}");
     }
 
     for shard in ["0/3", "4/3", "2", "6/6"] {
-        let output = run_shard(shard);
+        let output = run_labs(&work, shard, &[], "");
         assert!(!output.status.success() && output.stdout.is_empty(), "{shard}");
     }
 }
@@ -435,6 +420,26 @@ fn forges_run_all_parts_of_make_test_all() {
         for word in ["1/3", "2/3", "3/3", "make rights", "make new-seeds", "make check-pins"] {
             assert!(text.contains(word), "{file} lacks {word}");
         }
+    }
+}
+
+#[test]
+fn tags_publish_only_after_the_tests() {
+    let read =
+        |file| -> Value { serde_saphyr::from_str(&fs::read_to_string(repo_root().join(file)).unwrap()).unwrap() };
+
+    let github = &read(".github/workflows/release.yml")["jobs"];
+    assert_eq!(github["publish"]["needs"], json!(["test", "release-test"]));
+    assert_eq!(github["test"]["uses"], "./.github/workflows/test.yml");
+    assert!(github["release-test"].to_string().contains("make release-test"));
+
+    let gitlab = read(".gitlab-ci.yml");
+    assert!(gitlab["release-test"].to_string().contains("make release-test"));
+    let needed = ["test", "rights", "release-test"];
+    assert_eq!(gitlab["publish"]["needs"], json!(needed));
+    for job in needed {
+        let rules = gitlab[job]["rules"].as_array().unwrap();
+        assert!(rules.contains(&gitlab["publish"]["rules"][0]), "{job} skips tags");
     }
 }
 
@@ -737,22 +742,6 @@ fn ci_workflows_run_only_make_targets() {
                 "{file}: make has no target {target}"
             );
         }
-    }
-}
-
-#[test]
-fn tags_publish_only_after_the_tests() {
-    for (file, test_job, dependency) in [
-        (".github/workflows/release.yml", "\n  test:\n", "needs: test\n"),
-        (".gitlab-ci.yml", "\nrelease-test:\n", "needs: [release-test]\n"),
-    ] {
-        let text = fs::read_to_string(repo_root().join(file)).unwrap();
-        let (tests, publish) = text.split_once(test_job).unwrap().1.split_once("publish:\n").unwrap();
-        assert!(
-            ci_commands(tests).ends_with(&["make test".into(), "make release-test".into()]),
-            "{file}"
-        );
-        assert!(publish.contains(dependency), "{file}");
     }
 }
 

@@ -5,24 +5,25 @@ use std::net::IpAddr;
 
 use crds::ServiceKey;
 use crds::event::{Notice, Reason};
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::service::{ingress, is_load_balancer, non_vip_ingress};
 use crds::servicegroup::Group;
-use decisions::allocation::condition::AllocatedCondition;
 use decisions::allocation::decide::{AddressGrant, keep_addresses};
-use decisions::allocation::events as notices;
 use decisions::allocation::foreign_request::read_claim;
-use decisions::allocation::ingress_ownership::IngressOwnership;
-use decisions::allocation::last_addresses::former_addresses;
 use decisions::allocation::ledger::{AddressClaim, HolderConflict};
-use decisions::allocation::node_reports::NodeReports;
-use decisions::allocation::patch::{PatchContext, cleanup_patch, status_patch};
+use decisions::allocation::nodes::reports::NodeReports;
 use decisions::allocation::refusal::Refusal;
+use decisions::allocation::report::events as notices;
+use decisions::allocation::report::patch::{PatchContext, cleanup_patch, status_patch};
+use decisions::allocation::report::unapplied::UnappliedSettings;
+use decisions::allocation::request::last_addresses::former_addresses;
 use decisions::allocation::request::{self, AddressRequest, ParsedService};
-use decisions::allocation::unapplied::UnappliedSettings;
+use decisions::allocation::service_status::condition::AllocatedCondition;
+use decisions::allocation::service_status::ingress_ownership::IngressOwnership;
 use serde_json::Value;
 
 use super::context::Context;
+use super::deletion_retries::DeletionRetries;
 use super::service_cache::KeyedService;
 use super::service_decision::{AssignmentResult, ServiceDecision};
 use super::service_events::ServiceEventEmitter;
@@ -38,6 +39,7 @@ pub(super) struct AddressAssigner {
     /// The Services that have a setting that their current addresses don't satisfy. They are retried when other
     /// Services change, because that may remove the cause.
     unapplied: BTreeSet<ServiceKey>,
+    deletions: DeletionRetries,
 }
 
 impl AddressAssigner {
@@ -45,17 +47,45 @@ impl AddressAssigner {
         &self.waiting
     }
 
-    /// Returns the Services to reconcile after other Services' addresses, ports or sharing keys have changed.
-    pub(super) fn services_to_retry(&self) -> impl Iterator<Item = &ServiceKey> {
-        self.waiting.union(&self.unapplied)
+    /// Returns the Services to reconcile because other Services' addresses, ports or sharing keys have changed. Returns
+    /// `None` if nothing has changed since the last call.
+    pub(super) fn take_services_to_retry(&mut self, ctx: &mut Context) -> Option<Vec<ServiceKey>> {
+        let retries_all = ctx.take_retry_request();
+        if !retries_all && !self.deletions.has_deletions() {
+            return None;
+        }
+
+        let candidates = self.waiting.union(&self.unapplied);
+        let keys = candidates.filter(|key| retries_all || self.deletions.may_help(key));
+        let keys = keys.cloned().collect();
+        self.deletions.clear_deletions();
+        Some(keys)
+    }
+
+    /// Releases a deleted Service's addresses, and schedules a retry of the Services that this may help.
+    pub(super) fn release_deleted(&mut self, ctx: &mut Context, key: &ServiceKey) {
+        let had_unmet_request = ctx.ledger.set_requested_addresses(key, None);
+        let addresses = ctx.ledger.addresses_of(key).to_vec();
+        if !ctx.ledger.release(key) {
+            return;
+        }
+
+        tracing::info!(service = %key, ?addresses, cause = "service deleted", "addresses released");
+        let groups = addresses.iter().filter_map(|ip| Some(ctx.ledger.pool_of(*ip)?.0));
+        self.deletions.record_deletion(key, groups);
+        ctx.schedule_status_writes();
+        // The addresses that were kept free for its request can be in any group.
+        if had_unmet_request {
+            ctx.retry_waiting();
+        }
     }
 
     pub(super) const fn foreign_services(&self) -> &BTreeSet<ServiceKey> {
         &self.foreign
     }
 
-    pub(super) fn count_without_address(&self) -> usize {
-        self.without_address.len()
+    pub(super) const fn services_without_address(&self) -> &BTreeSet<ServiceKey> {
+        &self.without_address
     }
 
     /// Records the addresses in a Service's status in the ledger, even if another controller assigned them. Returns the
@@ -68,7 +98,7 @@ impl AddressAssigner {
         if let IngressOwnership::Adopted(addresses) = &ownership
             && (self.foreign.contains(key) || ctx.ledger.addresses_of(key) != addresses)
         {
-            ctx.ledger.first_checks_mut().mark_adopted(addresses);
+            ctx.ledger.first_checks_mut().mark_served(addresses);
         }
 
         let ownership = match ownership {
@@ -95,7 +125,7 @@ impl AddressAssigner {
             conflicting.extend(ctx.ledger.conflicting_services(*ip, key, &claim).cloned());
         }
 
-        if ctx.ledger.hold_addresses(key, &addresses, &claim) && ctx.is_synced {
+        if ctx.ledger.hold_addresses(key, &addresses, &claim) && ctx.is_synced() {
             retry_partners(ctx, &mut self.unapplied, key, &claim);
         }
         ctx.schedule_status_writes();
@@ -157,7 +187,7 @@ impl AddressAssigner {
                 }
                 IngressOwnership::Foreign(foreign) => {
                     let notice = notices::status_has_foreign_entries(service, &foreign);
-                    update.emit_unless_known(update.events.is_starting, notice);
+                    update.emit_unless_known(update.events.is_starting(), notice);
                     (false, None)
                 }
                 _ => (self.waiting.contains(&service.key), None),
@@ -171,18 +201,27 @@ impl AddressAssigner {
         };
 
         self.set_waiting(ctx, &service.key, is_waiting);
+        if let ServiceDecision::Assign(assignment) = decision
+            && let Err(refusal) = &assignment.result
+            && self.without_address.contains(&service.key)
+        {
+            self.deletions.record_refusal(assignment.request, refusal);
+        }
         patch
     }
 
-    fn set_waiting(&mut self, ctx: &Context, key: &ServiceKey, is_waiting: bool) {
-        let has_no_address = ctx.ledger.addresses_of(key).is_empty();
+    fn set_waiting(&mut self, ctx: &mut Context, key: &ServiceKey, is_waiting: bool) {
+        let is_pending = is_waiting && ctx.ledger.addresses_of(key).is_empty();
+        self.deletions.forget_refusal(key);
         set_membership(&mut self.waiting, key, is_waiting);
-        set_membership(&mut self.without_address, key, is_waiting && has_no_address);
+        if set_membership(&mut self.without_address, key, is_pending) != is_pending {
+            // This also updates the metrics.
+            ctx.schedule_status_writes();
+        }
     }
 
-    pub(super) fn forget(&mut self, key: &ServiceKey) {
-        self.waiting.remove(key);
-        self.without_address.remove(key);
+    pub(super) fn forget(&mut self, ctx: &mut Context, key: &ServiceKey) {
+        self.set_waiting(ctx, key, false);
         self.foreign.remove(key);
         self.unapplied.remove(key);
     }
@@ -192,6 +231,7 @@ impl AddressAssigner {
             && self.without_address.is_empty()
             && self.foreign.is_empty()
             && self.unapplied.is_empty()
+            && self.deletions.is_idle()
     }
 }
 
@@ -333,7 +373,7 @@ impl StatusPatchBuilder<'_> {
 
         // A Service may only keep an address that another Service holds if the allocator has recorded a grant in its
         // status.
-        let is_recorded = Granted::read(self.service).is_some();
+        let is_recorded = ServiceRecord::read(self.service).granted().is_some();
         let AssignmentResult { request, contested, .. } = assignment;
         let mut retained = self.held_addresses();
         let is_tolerable = |conflict: &HolderConflict| conflict.is_tolerable && is_recorded;
@@ -394,7 +434,7 @@ impl StatusPatchBuilder<'_> {
         }
 
         let patch = cleanup_patch(service, &self.ctx.config.classes)?;
-        if !ingress(service).is_empty() || !held.is_empty() || Granted::read(service).is_some() {
+        if !ingress(service).is_empty() || !held.is_empty() || ServiceRecord::read(service).granted().is_some() {
             tracing::info!(service = %service.key, addresses = ?held, cause = notice.message, "addresses released");
             self.ctx.emit_event(&service.object, notice.clone());
         }
@@ -427,7 +467,7 @@ impl StatusPatchBuilder<'_> {
 fn retry_partners(ctx: &mut Context, retried: &mut BTreeSet<ServiceKey>, key: &ServiceKey, claim: &AddressClaim) {
     let partners = ctx.ledger.partners_elsewhere(key, claim, ctx.ledger.addresses_of(key));
     retried.extend(partners.map(|(_, partner)| partner.clone()));
-    ctx.should_retry_waiting = true;
+    ctx.retry_waiting();
 }
 
 fn ownership_of(ctx: &Context, service: &KeyedService) -> IngressOwnership {

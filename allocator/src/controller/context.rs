@@ -46,15 +46,44 @@ pub(super) struct Context {
     pub(super) ledger: Ledger,
     pub(super) timers: Timers<TimerKey, Uptime>,
     /// The effects of the current step, in order.
-    pub(super) effects: Vec<Effect>,
+    effects: Vec<Effect>,
     /// Whether the ledger contains the addresses of all existing Services. No address is assigned until it does.
-    pub(super) is_synced: bool,
+    is_synced: bool,
     /// Whether to reconcile the waiting Services at the end of the step. This happens at most once per step. Otherwise,
     /// a thousand deletions would reconcile every waiting Service a thousand times.
-    pub(super) should_retry_waiting: bool,
+    should_retry_waiting: bool,
 }
 
 impl Context {
+    pub(super) const fn is_synced(&self) -> bool {
+        self.is_synced
+    }
+
+    pub(super) const fn finish_initial_sync(&mut self) {
+        self.is_synced = true;
+    }
+
+    pub(super) fn push_effect(&mut self, effect: Effect) {
+        self.effects.push(effect);
+    }
+
+    pub(super) fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Reconciles the waiting Services at the end of the step.
+    pub(super) const fn retry_waiting(&mut self) {
+        self.should_retry_waiting = true;
+    }
+
+    pub(super) const fn has_retry_request(&self) -> bool {
+        self.should_retry_waiting
+    }
+
+    pub(super) fn take_retry_request(&mut self) -> bool {
+        std::mem::take(&mut self.should_retry_waiting)
+    }
+
     pub(super) fn emit_event<K: Resource<DynamicType = ()>>(&mut self, object: &K, notice: Notice) {
         let reference = Box::new(object.object_ref(&()));
         self.effects.push(Effect::EmitEvent(reference, notice));

@@ -1,17 +1,16 @@
-//! Reports the agents that [`decisions::allocation::agent_presence`] considers down, both in their LBNodes and in the
+//! Reports the agents that [`decisions::allocation::nodes::agent_presence`] considers down, both in their LBNodes and in the
 //! metrics.
 
 use std::time::Duration;
 
 use crds::store::ObjectKey;
 use daemon::ApiError;
-use decisions::allocation::agent_presence::AgentPresence;
+use decisions::allocation::nodes::agent_presence::AgentPresence;
 use k8s_openapi::jiff::Timestamp;
 
 use super::context::Context;
 use super::effects::Effect;
 use super::status_writes::StatusWriteTracker;
-use super::timer_key::TimerKey;
 use crate::metrics::gauge_value;
 
 #[derive(Debug, Default)]
@@ -23,11 +22,7 @@ pub(super) struct DownAgentReporter {
 impl DownAgentReporter {
     /// Updates the metrics, and marks the LBNodes of agents that are down. If any write has to wait, returns how soon
     /// to try again.
-    pub(super) fn report(&mut self, ctx: &mut Context, presence: &mut AgentPresence) -> Option<Duration> {
-        if let Some(deadline) = presence.expire(ctx.now.uptime) {
-            ctx.timers.set(TimerKey::ExpireAgents, deadline);
-        }
-
+    pub(super) fn report(&mut self, ctx: &mut Context, presence: &AgentPresence) -> Option<Duration> {
         let metrics = &ctx.metrics;
         let down = presence.down_nodes().map(|node| [("node", node.to_owned())]);
         let holders = presence.api_address_holders().into_values().max();
@@ -40,7 +35,7 @@ impl DownAgentReporter {
         for (node, renewed) in presence.nodes_to_mark() {
             let key = lbnode_key(ctx, node);
             if self.writes.last_written(&key) != Some(&renewed) && self.writes.try_begin(ctx, &key, &renewed) {
-                ctx.effects.push(Effect::MarkAgentDown(key, renewed));
+                ctx.push_effect(Effect::MarkAgentDown(key, renewed));
             }
         }
         self.writes.take_retry()

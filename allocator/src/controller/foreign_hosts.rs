@@ -1,11 +1,11 @@
-//! Quarantines the addresses that hosts outside the cluster are using. [`decisions::allocation::foreign_hosts`] defines
+//! Quarantines the addresses that hosts outside the cluster are using. [`decisions::allocation::addresses::foreign_hosts`] defines
 //! the limits.
 //!
 //! If a node detects a foreign host on a VIP, it reports the conflict instead of announcing the VIP. Unless a limit has
 //! been reached, the Service then gets a replacement address in a single PATCH. This also works with an IPAM provider
 //! (see [`crate::ipam`]). The quarantine expires after a while, because the host may have gone. If it hasn't, a node
 //! will detect it again. A VIP that has already been serving traffic is never replaced: see
-//! [`decisions::allocation::first_checks`].
+//! [`decisions::allocation::ledger::first_checks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,10 +14,11 @@ use std::time::Duration;
 use crds::ServiceKey;
 use crds::conflict::{Conflict, Mac};
 use crds::event::Notice;
-use decisions::allocation::foreign_hosts::QUARANTINE_PERIOD;
-use decisions::allocation::node_reports::NodeReports;
+use decisions::allocation::addresses::foreign_hosts::QUARANTINE_PERIOD;
+use decisions::allocation::message_parts;
+use decisions::allocation::nodes::reports::NodeReports;
+use decisions::allocation::report::events;
 use decisions::allocation::request::AddressRequest;
-use decisions::allocation::{events, message_parts};
 use k8s_openapi::api::core::v1::Service;
 
 use super::context::Context;
@@ -187,7 +188,7 @@ mod tests {
             groups.apply_event(&ctx, Event::Apply(serde_json::from_value(group).unwrap()));
         }
         groups.validate(&mut ctx);
-        ctx.effects.clear();
+        ctx.take_effects();
 
         let conflict = UnresolvedConflict {
             group: "default".to_owned(),
@@ -197,8 +198,9 @@ mod tests {
         let (key, notice) = (ServiceKey::new("default", "web"), events::service_deleted());
         ForeignHostTracker::default().record_unresolved(&mut ctx, &groups, &key, conflict, notice);
 
-        let [Effect::EmitEvent(object, _)] = ctx.effects.as_slice() else {
-            panic!("{:?}", ctx.effects);
+        let effects = ctx.take_effects();
+        let [Effect::EmitEvent(object, _)] = effects.as_slice() else {
+            panic!("{effects:?}");
         };
         assert_eq!(object.namespace.as_deref(), Some("purelb"));
     }

@@ -7,8 +7,8 @@ use crds::event::{MAX_MESSAGE_BYTES, truncate};
 use crds::servicegroup::{Group, LocalPools, RemotePools};
 use crds::store::{Store, StoreChange, object_key};
 use crds::{ServiceGroup, ServiceGroupSpec, ServiceGroupStatus};
-use decisions::allocation::group_validation::{GroupKey, GroupValidity, validate_groups};
-use decisions::allocation::readiness::strip_conditions;
+use decisions::allocation::groups::validation::{GroupKey, GroupValidity, validate_groups};
+use decisions::allocation::report::readiness::strip_conditions;
 use kube::runtime::watcher;
 
 use super::context::Context;
@@ -143,6 +143,7 @@ impl GroupCatalog {
         for (name, group) in self.valid_groups() {
             ctx.metrics.set_group_usage(name, group, &ctx.ledger);
         }
+        ctx.metrics.set_namespace_usage(&ctx.ledger);
     }
 }
 

@@ -4,19 +4,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crds::event::{Notice, Reason};
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::servicegroup::{DetectedSubnets, Group};
 use crds::{Family, ServiceGroup, ServiceGroupStatus, ServiceKey};
 use daemon::ApiError;
-use decisions::allocation::debouncer::AbsenceDebouncer;
-use decisions::allocation::group_status::{
+use decisions::allocation::addresses::subnet_detection::{detect_subnets, next_prefix_expiry};
+use decisions::allocation::groups::validation::{GroupKey, GroupValidity, conflicting_routes};
+use decisions::allocation::report::debouncer::AbsenceDebouncer;
+use decisions::allocation::report::group_status::{
     EXCLUDED_CONDITION, GroupWarnings, NO_NODE_SELECTED, NO_ROUTING_DAEMON, OUT_OF_RANGE_CONDITION, REMOTE_IN_SUBNET,
     build_status, no_subnet_warning,
 };
-use decisions::allocation::group_validation::{GroupKey, GroupValidity, conflicting_routes};
-use decisions::allocation::out_of_range::OutOfRangeTracker;
-use decisions::allocation::readiness::not_ready_reason;
-use decisions::allocation::subnet_detection::{detect_subnets, next_prefix_expiry};
+use decisions::allocation::report::out_of_range::OutOfRangeTracker;
+use decisions::allocation::report::readiness::not_ready_reason;
 use k8s_openapi::api::core::v1::Service;
 
 use super::context::Context;
@@ -29,7 +29,7 @@ use super::timer_key::TimerKey;
 
 #[derive(Default)]
 pub(super) struct GroupStatusWriter {
-    pub(super) writes: StatusWriteTracker<ServiceGroupStatus>,
+    writes: StatusWriteTracker<ServiceGroupStatus>,
     /// The statuses from the latest pass that are waiting for other writes to finish.
     backlog: VecDeque<(GroupKey, ServiceGroupStatus)>,
     /// Debounces the warning for ServiceGroups that have routed VIPs although no node reports a routing daemon.
@@ -38,10 +38,18 @@ pub(super) struct GroupStatusWriter {
 }
 
 impl GroupStatusWriter {
+    pub(super) fn last_written(&self, key: &GroupKey) -> Option<&ServiceGroupStatus> {
+        self.writes.last_written(key)
+    }
+
+    pub(super) fn forget_group(&mut self, key: &GroupKey) {
+        self.writes.forget(key);
+    }
+
     /// Tracks which of a Service's addresses are outside its ServiceGroup's ranges. Returns whether that affects any
     /// group's status.
     pub(super) fn track_out_of_range(&mut self, ctx: &Context, key: &ServiceKey, service: Option<&Service>) -> bool {
-        let granted = service.and_then(Granted::read);
+        let granted = service.and_then(|service| ServiceRecord::read(service).granted());
         self.out_of_range.update_service(key, granted.as_ref(), &ctx.ledger)
     }
 
@@ -100,8 +108,7 @@ impl GroupStatusWriter {
             return false;
         }
         self.emit_new_warnings(ctx, key, object, previous.as_ref(), status);
-        ctx.effects
-            .push(Effect::WriteGroupStatus(key.clone(), status.clone().into()));
+        ctx.push_effect(Effect::WriteGroupStatus(key.clone(), status.clone().into()));
         true
     }
 
@@ -132,12 +139,12 @@ impl GroupStatusWriter {
         // Keep the previous values of these warnings until all LBNodes have been read.
         let mut remote_in_subnet = condition_message(previous, REMOTE_IN_SUBNET).map(ToOwned::to_owned);
         let mut no_routing_daemon = condition_message(previous, NO_ROUTING_DAEMON).map(ToOwned::to_owned);
-        if !ctx.config.has_agents || nodes.reports.is_synced() {
-            remote_in_subnet = nodes.reports.remote_in_subnet_warning(group);
+        if !ctx.config.has_agents || nodes.reports().is_synced() {
+            remote_in_subnet = nodes.reports().remote_in_subnet_warning(group);
             no_routing_daemon = self.check_routing_daemon(ctx, nodes, key, group, no_routing_daemon.is_some());
         }
 
-        let has_reports = ctx.config.has_agents && nodes.reports.is_synced();
+        let has_reports = ctx.config.has_agents && nodes.reports().is_synced();
         let subnets = nodes.announcing_subnets(group).filter(|_| has_reports);
         GroupWarnings {
             lacks_agents: has_reports && subnets.is_none(),
@@ -164,7 +171,7 @@ impl GroupStatusWriter {
         is_reported: bool,
     ) -> Option<String> {
         let is_used = [Family::V4, Family::V6].map(|family| ctx.ledger.usage(&key.1, family).used > 0) != [false; 2];
-        let warning = nodes.reports.no_routing_daemon_warning(group).filter(|_| is_used);
+        let warning = nodes.reports().no_routing_daemon_warning(group).filter(|_| is_used);
         match self.no_routing_daemon.update(key, warning.is_some(), ctx.now.uptime) {
             Err(remaining) if !is_reported => {
                 self.writes.request_retry(remaining);

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use crds::ServiceKey;
-use crds::record::{self, Granted};
+use crds::record::ServiceRecord;
 use daemon::ApiError;
 use decisions::allocation::history::{AddressHistory, StoredSegment};
-use decisions::allocation::node_reports::NodeReport;
+use decisions::allocation::nodes::reports::NodeReport;
 use k8s_openapi::api::core::v1::Service;
 
 use super::context::Context;
@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct HistoryRecorder {
-    pub(super) entries: AddressHistory,
+    entries: AddressHistory,
     /// The history segments that have been read, but can't be loaded until the initial sync is complete.
     unloaded: Option<Vec<StoredSegment>>,
     is_writing: bool,
@@ -27,6 +27,10 @@ pub(super) struct HistoryRecorder {
 }
 
 impl HistoryRecorder {
+    pub(super) const fn entries(&self) -> &AddressHistory {
+        &self.entries
+    }
+
     pub(super) fn finish_read(&mut self, ctx: &mut Context, result: Result<Vec<StoredSegment>, ApiError>) {
         match result {
             Ok(segments) => {
@@ -42,7 +46,7 @@ impl HistoryRecorder {
 
     /// Loads the segments that have been read, provided that the addresses of all Services are known.
     pub(super) fn load_if_synced(&mut self, ctx: &mut Context) {
-        if let Some(segments) = self.unloaded.take_if(|_| ctx.is_synced)
+        if let Some(segments) = self.unloaded.take_if(|_| ctx.is_synced())
             && self.entries.load(segments, ctx.now.wall_clock)
         {
             schedule_write(ctx);
@@ -51,10 +55,9 @@ impl HistoryRecorder {
 
     /// Adds any changes in a Service's assigned addresses to the history. `service` is `None` if it was deleted.
     pub(super) fn record_addresses(&mut self, ctx: &mut Context, key: &ServiceKey, service: Option<&Service>) {
-        let granted = service.and_then(Granted::read);
-        let addresses = granted.map(|granted| granted.addresses).unwrap_or_default();
-        let condition = service.and_then(|service| record::condition(service, record::GRANTED));
-        let since = condition.map(|condition| condition.last_transition_time.0);
+        let record = service.map(ServiceRecord::read).unwrap_or_default();
+        let addresses = record.granted().map(|granted| granted.addresses).unwrap_or_default();
+        let since = record.granted_since();
         let now = ctx.now.wall_clock;
         if self.entries.record_addresses(key, &addresses, since, now) {
             schedule_write(ctx);
@@ -74,7 +77,7 @@ impl HistoryRecorder {
         let writes = self.entries.take_unsaved();
         if !writes.is_empty() {
             self.is_writing = true;
-            ctx.effects.push(Effect::WriteHistory(writes));
+            ctx.push_effect(Effect::WriteHistory(writes));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Watches LBNodeAgents, and writes the status that [`decisions::allocation::lbnodeagent_status`] computes.
+//! Watches LBNodeAgents, and writes the status that [`decisions::allocation::nodes::lbnodeagent_status`] computes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use crds::store::{ObjectKey, Store, StoreChange};
 use crds::{LBNodeAgent, LBNodeAgentStatus};
 use daemon::ApiError;
 use decisions::Uptime;
-use decisions::allocation::lbnodeagent_status::{build_agent_status, problem_reason};
-use decisions::allocation::readiness::{ObjectReadiness, not_ready_reason, ready_condition, strip_conditions};
+use decisions::allocation::nodes::lbnodeagent_status::{AgentProblem, build_agent_status};
+use decisions::allocation::report::readiness::{ObjectReadiness, not_ready_reason, ready_condition, strip_conditions};
 use kube::runtime::watcher;
 
 use super::context::Context;
@@ -59,17 +59,17 @@ impl AgentStatusWriter {
 
     /// Writes the statuses that have changed. If any write has to wait, returns how soon to try again.
     pub(super) fn write_if_changed(&mut self, ctx: &mut Context, nodes: &NodeTracker) -> Option<Duration> {
-        if !self.store.is_synced() || !nodes.reports.is_synced() {
+        if !self.store.is_synced() || !nodes.reports().is_synced() {
             return None;
         }
 
         let awaits_agents = nodes.wait_for_first_reports(ctx).is_some();
         let mut not_ready = Vec::new();
         for (key, agent) in &self.store.objects().clone() {
-            let (mut status, notice) =
-                build_agent_status(agent, &ctx.config.namespace, &nodes.labels, &nodes.agent_usage);
+            let (mut status, problem) =
+                build_agent_status(agent, &ctx.config.namespace, nodes.labels(), nodes.agent_usage());
             status.problem = ctx.spec_fault(&self.store, key).or(status.problem);
-            let mut readiness = self.decide_readiness(ctx, nodes, key, agent, &status);
+            let mut readiness = self.decide_readiness(ctx, nodes, key, agent, problem.as_ref());
 
             let previous = self.writes.last_written(key).or(agent.status.as_ref());
             let old = previous.and_then(|previous| previous.conditions.as_deref());
@@ -88,12 +88,12 @@ impl AgentStatusWriter {
                 continue;
             }
 
-            if let Some(notice) = notice.filter(|_| is_new_problem) {
+            if is_new_problem && let Some(notice) = problem.and_then(|problem| problem.warning) {
                 let message = &notice.message;
                 tracing::info!(lbnodeagent = %key.1, namespace = %key.0, %message, "event for an LBNodeAgent");
                 ctx.emit_event(agent.as_ref(), notice);
             }
-            ctx.effects.push(Effect::WriteAgentStatus(key.clone(), status.into()));
+            ctx.push_effect(Effect::WriteAgentStatus(key.clone(), status.into()));
         }
 
         ctx.metrics.lbnodeagents_not_ready.set_counts(not_ready);
@@ -106,15 +106,14 @@ impl AgentStatusWriter {
         nodes: &NodeTracker,
         key: &ObjectKey,
         agent: &LBNodeAgent,
-        status: &LBNodeAgentStatus,
+        problem: Option<&AgentProblem>,
     ) -> ObjectReadiness {
         let wait = self.remaining_wait(ctx.now.uptime, key, agent);
         if let Some(fault) = ctx.spec_fault(&self.store, key) {
             ObjectReadiness::NotReady("Invalid", fault)
-        } else if let Some(problem) = &status.problem {
-            let reason = problem_reason(agent, &ctx.config.namespace, problem, status.nodes);
-            ObjectReadiness::NotReady(reason, problem.clone())
-        } else if !nodes.presence.has_running_agent() {
+        } else if let Some(problem) = problem {
+            ObjectReadiness::NotReady(problem.cause.as_str(), problem.message.clone())
+        } else if !nodes.presence().has_running_agent() {
             ObjectReadiness::without_agents()
         } else if wait.is_zero() {
             ObjectReadiness::Ready

@@ -26,10 +26,19 @@ pub(super) struct ObjectNameTracker {
     /// The names seen so far in the current relist, if one is in progress.
     listed: Option<BTreeSet<String>>,
     /// Whether the initial list is complete.
-    pub(super) is_synced: bool,
+    is_synced: bool,
 }
 
 impl ObjectNameTracker {
+    pub(super) const fn is_synced(&self) -> bool {
+        self.is_synced
+    }
+
+    /// Treats the list as complete, for a kind that the API server doesn't have.
+    pub(super) const fn skip_sync(&mut self) {
+        self.is_synced = true;
+    }
+
     /// Returns the name and data of each object that the event changes. The data is `None` if the object was deleted.
     pub(super) fn apply_event<T>(&mut self, event: NamedWatchEvent<T>) -> Vec<(String, Option<T>)> {
         match event {

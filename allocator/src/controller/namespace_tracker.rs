@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crds::ServiceKey;
 use daemon::ApiError;
-use decisions::allocation::namespace_bindings::LabelChangeScope;
+use decisions::allocation::groups::namespace_bindings::LabelChangeScope;
 use kube::runtime::watcher::Event;
 
 use super::context::Context;
@@ -81,7 +81,7 @@ impl NamespaceTracker {
                 for name in self.unlisted.drain() {
                     set_labels(ctx, &name, None);
                 }
-                if !std::mem::replace(&mut self.is_synced, true) && ctx.is_synced {
+                if !std::mem::replace(&mut self.is_synced, true) && ctx.is_synced() {
                     ctx.schedule_status_writes();
                 }
             }
@@ -119,7 +119,7 @@ impl NamespaceTracker {
         if !current.is_empty() {
             let next = BTreeSet::new();
             self.reads.insert(name.to_owned(), NamespaceRead { current, next });
-            ctx.effects.push(Effect::ReadNamespace(name.to_owned()));
+            ctx.push_effect(Effect::ReadNamespace(name.to_owned()));
         }
     }
 
@@ -175,10 +175,12 @@ impl NamespaceTracker {
 /// Returns whether the change affects the namespace's Services.
 fn set_labels(ctx: &mut Context, name: &str, labels: Option<&BTreeMap<String, String>>) -> bool {
     let scope = ctx.ledger.namespace_bindings_mut().set_labels(name, labels);
-    if scope == LabelChangeScope::None || !ctx.is_synced {
+    if scope == LabelChangeScope::None || !ctx.is_synced() {
         return false;
     }
-    ctx.should_retry_waiting |= scope == LabelChangeScope::AllNamespaces;
+    if scope == LabelChangeScope::AllNamespaces {
+        ctx.retry_waiting();
+    }
     ctx.schedule_status_writes();
     true
 }

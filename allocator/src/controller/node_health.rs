@@ -1,4 +1,4 @@
-//! Emits events about node problems ([`decisions::allocation::node_health`]), and marks the Pods of dead nodes as not
+//! Emits events about node problems ([`decisions::allocation::nodes::health`]), and marks the Pods of dead nodes as not
 //! ready ([`crate::dead_nodes`]).
 
 use std::collections::BTreeMap;
@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use crds::event::Notice;
 use crds::{LBNode, LBNodeSpec};
 use daemon::ApiError;
-use decisions::allocation::events;
-use decisions::allocation::node_health::NodeProblemTracker;
-use decisions::allocation::node_reports::NodeReport;
+use decisions::allocation::nodes::health::NodeProblemTracker;
+use decisions::allocation::nodes::reports::NodeReport;
+use decisions::allocation::report::events;
 
 use super::context::Context;
 use super::effects::Effect;
@@ -30,7 +30,7 @@ impl NodeHealthMonitor {
             self.lbnode_uids.insert(node.to_owned(), uid.to_owned());
         }
         let now = ctx.now.uptime;
-        let is_initial = !nodes.reports.is_synced();
+        let is_initial = !nodes.reports().is_synced();
         self.health.apply_report(now, node, report.health().clone(), is_initial);
         self.dead_nodes
             .record_report(now, node, report.dead_nodes().iter().cloned());
@@ -48,7 +48,7 @@ impl NodeHealthMonitor {
 
     /// Emits events for the problems that have persisted long enough to report, and for those that have ended.
     pub(super) fn report_health(&mut self, ctx: &mut Context, nodes: &NodeTracker) {
-        if !nodes.reports.is_synced() {
+        if !nodes.reports().is_synced() {
             return;
         }
         for (node, notice) in self.health.due_events(ctx.now.uptime) {
@@ -61,18 +61,18 @@ impl NodeHealthMonitor {
     }
 
     pub(super) fn mark_dead_nodes(&mut self, ctx: &mut Context, nodes: &NodeTracker) {
-        if !ctx.config.marks_dead_pods || !nodes.reports.is_synced() {
+        if !ctx.config.marks_dead_pods || !nodes.reports().is_synced() {
             return;
         }
 
-        let is_node = |name: &str| nodes.labels.contains_key(name);
+        let is_node = |name: &str| nodes.labels().contains_key(name);
         let (dead_nodes, retry_after) = self.dead_nodes.nodes_to_mark(ctx.now.uptime, is_node);
         for dead in dead_nodes {
             let node = &dead.node;
             let by = dead.votes;
             let of = dead.agents;
             tracing::warn!(node, by, of, "a node is dead: marking its Pods not ready");
-            ctx.effects.push(Effect::MarkPodsNotReady(dead));
+            ctx.push_effect(Effect::MarkPodsNotReady(dead));
         }
         if let Some(delay) = retry_after {
             ctx.set_timer(TimerKey::MarkDeadNodes, delay);

@@ -6,15 +6,17 @@ use std::time::Duration;
 use crds::ServiceKey;
 use crds::servicegroup::Group;
 use decisions::Uptime;
-use decisions::allocation::agent_presence::AgentPresence;
-use decisions::allocation::lbnodeagent_status::{AgentConfigReport, NodeLabels, unmatched_selector_problem};
-use decisions::allocation::node_reports::{AddressesToRecheck, NodeReport, NodeReports};
-use decisions::allocation::subnet_detection::{NodeSubnetReports, SubnetVotes};
+use decisions::allocation::addresses::subnet_detection::{NodeSubnetReports, SubnetVotes};
+use decisions::allocation::nodes::agent_presence::AgentPresence;
+use decisions::allocation::nodes::lbnodeagent_status::{AgentConfigReport, NodeLabels, unmatched_selector_problem};
+use decisions::allocation::nodes::reports::{AddressesToRecheck, NodeReport, NodeReports};
+use decisions::endpoint_slice::SlimEndpointSlice;
 use ipnet::IpNet;
 use kube::core::SelectorExt;
+use kube::runtime::watcher;
 
 use super::context::Context;
-use super::name_tracker::ObjectNameTracker;
+use super::name_tracker::{NamedWatchEvent, ObjectNameTracker};
 use super::timer_key::TimerKey;
 
 /// A change to the nodes' subnets reconciles all Services, but at most once in this interval. Nothing limits how often
@@ -35,12 +37,12 @@ const OTHER_AGENTS_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct NodeTracker {
-    pub(super) lbnodes: ObjectNameTracker,
-    pub(super) reports: NodeReports,
-    pub(super) presence: AgentPresence,
+    lbnodes: ObjectNameTracker,
+    reports: NodeReports,
+    presence: AgentPresence,
     /// The labels of every Node.
-    pub(super) labels: BTreeMap<String, NodeLabels>,
-    pub(super) agent_usage: BTreeMap<String, AgentConfigReport>,
+    labels: BTreeMap<String, NodeLabels>,
+    agent_usage: BTreeMap<String, AgentConfigReport>,
     subnet_votes: NodeSubnetReports,
     reconcile_all_not_before: Uptime,
     /// In a new installation, the time until which agents may still be starting.
@@ -48,6 +50,53 @@ pub(super) struct NodeTracker {
 }
 
 impl NodeTracker {
+    pub(super) const fn reports(&self) -> &NodeReports {
+        &self.reports
+    }
+
+    pub(super) const fn presence(&self) -> &AgentPresence {
+        &self.presence
+    }
+
+    pub(super) const fn labels(&self) -> &BTreeMap<String, NodeLabels> {
+        &self.labels
+    }
+
+    pub(super) const fn agent_usage(&self) -> &BTreeMap<String, AgentConfigReport> {
+        &self.agent_usage
+    }
+
+    /// Returns the LBNodes that a watch event changes, to be passed to [`Self::apply_report`].
+    pub(super) fn changed_lbnodes(&mut self, event: NamedWatchEvent<NodeReport>) -> Vec<(String, Option<NodeReport>)> {
+        self.lbnodes.apply_event(event)
+    }
+
+    /// Returns the Services whose ready endpoints have changed.
+    pub(super) fn apply_slice_event(&mut self, event: watcher::Event<SlimEndpointSlice>) -> BTreeSet<ServiceKey> {
+        self.reports.endpoints.apply_event(event)
+    }
+
+    pub(super) const fn are_endpoints_synced(&self) -> bool {
+        self.reports.endpoints.is_synced()
+    }
+
+    /// Returns the Services with a VIP that lost its owner and got no new one in time.
+    pub(super) fn expire_moves(&mut self, ctx: &mut Context) -> Vec<ServiceKey> {
+        let (abandoned, deadline) = self.reports.expire_moves(ctx.now.uptime);
+        if let Some(deadline) = deadline {
+            ctx.timers.set(TimerKey::ExpireMoves, deadline);
+        }
+        let services = abandoned.iter().flat_map(|ip| ctx.ledger.services_holding(*ip));
+        services.cloned().collect()
+    }
+
+    /// Marks the agents that haven't renewed their LBNodes in time as down.
+    pub(super) fn expire_agents(&mut self, ctx: &mut Context) {
+        if let Some(deadline) = self.presence.expire(ctx.now.uptime) {
+            ctx.timers.set(TimerKey::ExpireAgents, deadline);
+        }
+    }
+
     /// `labels` is `None` for a deleted Node.
     pub(super) fn set_labels(&mut self, ctx: &mut Context, node: &str, labels: Option<NodeLabels>) {
         if update_entry(&mut self.labels, node, labels) {
@@ -94,7 +143,7 @@ impl NodeTracker {
         for ip in report.iter().flat_map(NodeReport::api_addresses) {
             // If a Service holds the control-plane VIP, schedule a reconcile explicitly. The address may have come from
             // an IPAM provider, in which case reserving it doesn't change any pool.
-            if ctx.ledger.reserved_mut().add_api_address(node, *ip) && ctx.ledger.holder_count(*ip) > 0 {
+            if ctx.ledger.reserved_mut().add_control_plane_vip(node, *ip) && ctx.ledger.holder_count(*ip) > 0 {
                 ctx.timers.set_if_earlier(TimerKey::ReconcileAll, now);
             }
         }
@@ -119,13 +168,13 @@ impl NodeTracker {
 
     /// Whether the allocator must keep waiting for the LBNodes before it assigns any address.
     pub(super) fn is_awaiting_lbnodes(&self, ctx: &Context) -> bool {
-        ctx.config.has_agents && !self.lbnodes.is_synced && ctx.now.uptime.since_start() < LBNODE_SYNC_TIMEOUT
+        ctx.config.has_agents && !self.lbnodes.is_synced() && ctx.now.uptime.since_start() < LBNODE_SYNC_TIMEOUT
     }
 
     /// Starts using the nodes' reports once all LBNodes and all Services' addresses are known. Returns true only the
     /// first time that this condition is met.
     pub(super) fn try_finish_initial_sync(&mut self, ctx: &Context) -> bool {
-        let is_due = ctx.is_synced && self.lbnodes.is_synced && !self.reports.is_synced();
+        let is_due = ctx.is_synced() && self.lbnodes.is_synced() && !self.reports.is_synced();
         if is_due {
             self.reports.finish_initial_sync(|ip| ctx.ledger.holder_count(ip) > 0);
             if !self.presence.has_reports() {

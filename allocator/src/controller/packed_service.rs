@@ -38,10 +38,14 @@ pub(super) struct PackedService {
     resource_version: u64,
     uid_hash: u64,
     /// Stored separately, so that Services can be sorted without unpacking them.
-    pub(super) created_at: Option<Timestamp>,
+    created_at: Option<Timestamp>,
 }
 
 impl PackedService {
+    pub(super) const fn created_at(&self) -> Option<Timestamp> {
+        self.created_at
+    }
+
     pub(super) fn unpack(&self) -> Option<Service> {
         let blocks: Vec<_> = self.blocks.iter().map(|block| **block).collect();
         serde_json::from_slice(blocks.as_flattened()).ok()

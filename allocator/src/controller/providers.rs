@@ -22,11 +22,11 @@ use std::time::Duration;
 use crds::ServiceKey;
 use crds::service::{IPAM_FINALIZER_PREFIX, has_forged_finalizers, ingress, reservation_groups};
 use crds::servicegroup::{Group, Source};
+use decisions::allocation::addresses::ipam_query::AvoidedAddresses;
 use decisions::allocation::decide::offered;
-use decisions::allocation::events as notices;
 use decisions::allocation::foreign_request::read_claim;
-use decisions::allocation::ipam_query::AvoidedAddresses;
 use decisions::allocation::refusal::Refusal;
+use decisions::allocation::report::events as notices;
 use decisions::allocation::request::AddressRequest;
 use serde_json::{Value, json};
 
@@ -79,7 +79,7 @@ impl ProviderReconciler {
                 self.sources.insert(name.to_owned(), group.source.clone());
                 self.stale_stats.insert(name.to_owned());
                 let source = Box::new(group.source.clone());
-                ctx.effects.push(Effect::SetProvider(name.to_owned(), source));
+                ctx.push_effect(Effect::SetProvider(name.to_owned(), source));
             }
         }
     }
@@ -189,7 +189,7 @@ impl ProviderReconciler {
     fn start_allocate(&mut self, ctx: &mut Context, query: IpamQuery, in_use: Vec<IpAddr>) {
         self.in_flight.insert((query.service.clone(), query.pool.clone()));
         let query = Box::new(query);
-        ctx.effects.push(Effect::Allocate { query, in_use });
+        ctx.push_effect(Effect::Allocate { query, in_use });
     }
 
     pub(super) fn finish_allocate(
@@ -324,7 +324,7 @@ impl ProviderReconciler {
         let service = key.clone();
         let group = group.to_owned();
         self.in_flight.insert((service.clone(), group.clone()));
-        ctx.effects.push(Effect::Release { service, group, scope });
+        ctx.push_effect(Effect::Release { service, group, scope });
     }
 
     pub(super) fn finish_release(
@@ -384,7 +384,7 @@ impl ProviderReconciler {
     pub(super) fn fetch_stale_stats(&mut self, ctx: &mut Context) {
         for group in std::mem::take(&mut self.stale_stats) {
             if ctx.ledger.group(&group).is_some_and(Group::is_external) && self.sources.contains_key(&group) {
-                ctx.effects.push(Effect::FetchStats(group));
+                ctx.push_effect(Effect::FetchStats(group));
             }
         }
     }

@@ -8,10 +8,11 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use crds::record::ServiceRecord;
 use crds::service::ingress_entries;
 use crds::{ServiceKey, annotations, conflict, record};
 use decisions::Uptime;
-use decisions::allocation::other_writers::UndonePart;
+use decisions::allocation::report::other_writers::UndonePart;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
 
@@ -90,7 +91,7 @@ impl RepairLimiter {
 
         // Agents withdraw a VIP if the condition that records it is removed. In that case, a change in their reports
         // isn't new information.
-        let has_record = record::condition(service, record::GRANTED).is_some();
+        let has_record = ServiceRecord::read(service).granted_since().is_some();
         let last = self.written.get(&slot).filter(|last| last.decision == digest.decision);
         let expects_report = self.series.get(key).is_some_and(|series| series.expects_report);
         let is_repair = last.is_some_and(|last| !has_record || expects_report || last.reports == digest.reports);
@@ -112,8 +113,7 @@ impl RepairLimiter {
             .set_if_earlier(TimerKey::RetryWrite(key.clone()), series.next_repair_at);
         if now >= series.next_report_at {
             series.next_report_at = now + REPEAT_INTERVAL;
-            ctx.effects
-                .push(Effect::ReadWriters(key.clone(), undone_part(target, &patch)));
+            ctx.push_effect(Effect::ReadWriters(key.clone(), undone_part(target, &patch)));
         }
         None
     }
@@ -219,7 +219,7 @@ fn status_digest(service: &Service, patch: &Value) -> WriteDigest {
 /// Whether the Service won't have a true `Announced` condition after `patch`.
 fn is_unannounced(service: &Service, patch: &Value) -> bool {
     let Some(conditions) = patch.pointer("/status/conditions").and_then(Value::as_array) else {
-        return record::condition(service, record::ANNOUNCED).is_none_or(|condition| condition.status != "True");
+        return !ServiceRecord::read(service).is_announced();
     };
     !conditions
         .iter()

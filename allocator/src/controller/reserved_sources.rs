@@ -1,10 +1,10 @@
 //! Tells the ledger which addresses must never be assigned to a Service: node IPs, API server IPs and `ServiceCIDR`
-//! ranges. The rules are in [`decisions::allocation::reserved`].
+//! ranges. The rules are in [`decisions::allocation::addresses::reserved`].
 
 use std::net::IpAddr;
 
-use decisions::allocation::lbnodeagent_status::NodeLabels;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::addresses::reserved::NodeAddresses;
+use decisions::allocation::nodes::lbnodeagent_status::NodeLabels;
 use ipnet::IpNet;
 
 use super::context::Context;
@@ -20,7 +20,7 @@ pub(super) struct ReservedAddressSources {
 
 impl ReservedAddressSources {
     pub(super) const fn is_synced(&self) -> bool {
-        self.nodes.is_synced && self.api_server_slices.is_synced && self.service_cidrs.is_synced
+        self.nodes.is_synced() && self.api_server_slices.is_synced() && self.service_cidrs.is_synced()
     }
 
     pub(super) fn apply_node_event(
@@ -52,6 +52,6 @@ impl ReservedAddressSources {
 
     /// Stops waiting for `ServiceCIDR`s. Call this if the API server doesn't support them.
     pub(super) const fn skip_service_cidrs(&mut self) {
-        self.service_cidrs.is_synced = true;
+        self.service_cidrs.skip_sync();
     }
 }

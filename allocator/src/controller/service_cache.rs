@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::ops::Deref;
 
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::store::{Store, StoreChange};
 use crds::{ServiceKey, SlimService};
-use decisions::allocation::ingress_ownership::{invalidate_record, stale_record_time};
 use decisions::allocation::ledger::Ledger;
+use decisions::allocation::service_status::ingress_ownership::{invalidate_record, stale_record_time};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher;
@@ -86,7 +86,7 @@ impl ServiceCache {
 
     pub(super) fn oldest_first(&self, keys: impl Iterator<Item = ServiceKey>) -> Vec<ServiceKey> {
         let mut keys: Vec<_> = keys.collect();
-        keys.sort_by_cached_key(|key| (self.get_packed(key).and_then(|service| service.created_at), key.clone()));
+        keys.sort_by_cached_key(|key| (self.get_packed(key).and_then(PackedService::created_at), key.clone()));
         keys
     }
 
@@ -106,7 +106,7 @@ impl ServiceCache {
 
     /// Stops treating the condition that records a Service's addresses as stale, once a new one has been written.
     pub(super) fn clear_stale_record(&mut self, service: &KeyedService) {
-        if self.stale_records.contains_key(&service.key) && Granted::read(service).is_some() {
+        if self.stale_records.contains_key(&service.key) && ServiceRecord::read(service).granted().is_some() {
             self.forget(&service.key);
         }
     }

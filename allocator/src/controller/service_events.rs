@@ -12,14 +12,14 @@ use std::time::Duration;
 use crds::annotations::IgnoredAnnotation;
 use crds::event::{Kind, Notice, Reason};
 use crds::lbnode::UnadvertisedReason;
-use crds::record::{self, Announcer, Granted};
+use crds::record::{Announcer, ServiceRecord};
 use crds::service::{annotation, ingress};
 use crds::{ServiceKey, annotations};
 use decisions::Uptime;
 use decisions::allocation::decide::AddressGrant;
-use decisions::allocation::node_reports::AnnouncementReports;
+use decisions::allocation::nodes::reports::AnnouncementReports;
+use decisions::allocation::report::{events, lint};
 use decisions::allocation::request::ParsedService;
-use decisions::allocation::{events, lint};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -37,7 +37,7 @@ const UNANNOUNCED_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct ServiceEventEmitter {
     /// Whether the initial reconcile of all Services, including its queued writes, is still running. Some warnings
     /// aren't emitted during this time, because the previous allocator has already reported them.
-    pub(super) is_starting: bool,
+    is_starting: bool,
     /// For each Service, the most recent events with each reason.
     emitted: HashMap<ServiceKey, Vec<Notice>>,
     /// The new addresses that are being written to each Service, and the events to emit once the write succeeds.
@@ -50,6 +50,20 @@ pub(super) struct ServiceEventEmitter {
 }
 
 impl ServiceEventEmitter {
+    pub(super) const fn is_starting(&self) -> bool {
+        self.is_starting
+    }
+
+    /// Call this before the initial reconcile of all Services.
+    pub(super) const fn begin_startup(&mut self) {
+        self.is_starting = true;
+    }
+
+    /// Ends the startup, unless Services are still waiting for their turn to be written.
+    pub(super) const fn try_end_startup(&mut self, has_queued_writes: bool) {
+        self.is_starting &= has_queued_writes;
+    }
+
     /// Emits an event, unless it is identical to the Service's last event with the same reason.
     pub(super) fn emit_once(&mut self, ctx: &mut Context, service: &KeyedService, notice: Notice) {
         self.emit_each_once(ctx, service, &[notice]);
@@ -123,9 +137,9 @@ impl ServiceEventEmitter {
             self.reset_reason(&service.key, Reason::AnnotationIgnored);
             return false;
         };
-        // A restriction that doesn't hold is worth repeating after a restart.
-        let is_unrestricted = crds::source_ranges::ignored_annotation_warning(service).is_some();
-        self.emit_unless_known(self.is_starting && !is_unrestricted, ctx, service, notice);
+        // A restriction that locks clients out by mistake is worth repeating after a restart.
+        let is_unreadable = crds::source_ranges::unreadable_annotation_warning(service).is_some();
+        self.emit_unless_known(self.is_starting && !is_unreadable, ctx, service, notice);
 
         let mut unread = service
             .annotations()
@@ -158,7 +172,7 @@ impl ServiceEventEmitter {
         let Some((addresses, notices)) = self.pending_grants.remove(key) else {
             return;
         };
-        if addresses != ingress(service) || Granted::read(service).is_none() {
+        if addresses != ingress(service) || ServiceRecord::read(service).granted().is_none() {
             return;
         }
 
@@ -192,7 +206,7 @@ impl ServiceEventEmitter {
 
         // If the condition has been false for a while, the previous allocator has already emitted the event.
         let notice = events::not_announced(&unannounced);
-        let age = age_of(condition_false_since(service, record::ANNOUNCED), ctx.now.wall_clock);
+        let age = age_of(ServiceRecord::read(service).unannounced_since(), ctx.now.wall_clock);
         if !self.unannounced_since.contains_key(key) && age > 2 * UNANNOUNCED_DELAY {
             self.record_emitted(key, std::slice::from_ref(&notice));
         }
@@ -241,8 +255,8 @@ impl ServiceEventEmitter {
         let mut new: Vec<_> = reports.unadvertised.iter().collect();
         new.retain(|route| !reported.contains(&(route.ip, route.reason)));
         // If the condition already has the message, the previous allocator has emitted the event.
-        let conditions = record::conditions(service);
-        let is_recorded = |message: &str| conditions.iter().any(|it| it.message.contains(message));
+        let announced = ServiceRecord::read(service).announced();
+        let is_recorded = |message: &str| announced.is_some_and(|it| it.message.contains(message));
         if new
             .iter()
             .any(|route| !self.is_starting || !is_recorded(&route.message))
@@ -258,7 +272,7 @@ impl ServiceEventEmitter {
 
     /// Returns the previously emitted events whose cause still applies.
     fn ongoing_events(&self, service: &KeyedService) -> impl Iterator<Item = &Notice> {
-        let is_waiting = condition_false_since(service, record::ALLOCATED).is_some();
+        let is_waiting = ServiceRecord::read(service).refused_since().is_some();
         self.emitted
             .get(&service.key)
             .into_iter()
@@ -276,8 +290,8 @@ impl ServiceEventEmitter {
         if self.ongoing_events(service).next().is_none() {
             ctx.timers.cancel(&timer);
         } else {
-            let since = condition_false_since(service, record::ALLOCATED)
-                .max(condition_false_since(service, record::ANNOUNCED));
+            let record = ServiceRecord::read(service);
+            let since = record.refused_since().max(record.unannounced_since());
             ctx.set_timer_if_unset(timer, time_until_repeat(since, ctx.now.wall_clock));
         }
     }
@@ -311,12 +325,6 @@ pub(super) fn log_and_emit(ctx: &mut Context, service: &KeyedService, notice: No
         tracing::warn!(service = %service.key, %reason, %message, "warning event for a Service");
     }
     ctx.emit_event(&service.object, notice);
-}
-
-/// Returns when a Service's condition became `False`, or `None` if it isn't `False`.
-fn condition_false_since(service: &Service, type_: &str) -> Option<Timestamp> {
-    let condition = record::condition(service, type_).filter(|condition| condition.status == "False")?;
-    Some(condition.last_transition_time.0)
 }
 
 fn age_of(since: Option<Timestamp>, now: Timestamp) -> Duration {

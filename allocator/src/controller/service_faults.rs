@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::ServiceKey;
-use decisions::allocation::agent_presence::AgentPresence;
-use decisions::allocation::node_reports::AnnouncementReports;
+use decisions::allocation::nodes::agent_presence::AgentPresence;
+use decisions::allocation::nodes::reports::AnnouncementReports;
 use decisions::allocation::refusal::Refusal;
 
 use super::context::Context;

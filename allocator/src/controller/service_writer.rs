@@ -8,7 +8,7 @@ use daemon::{ApiError, WriteLimiter, WriteReadiness};
 use serde_json::Value;
 
 use super::context::Context;
-use super::effects::{Effect, PatchTarget};
+use super::effects::{Effect, PatchTarget, ServiceWriteOutcome};
 use super::repair_limiter::RepairLimiter;
 use super::service_cache::KeyedService;
 use super::timer_key::TimerKey;
@@ -16,7 +16,7 @@ use super::timer_key::TimerKey;
 #[derive(Debug, Default)]
 pub(super) struct ServiceWriter {
     limiter: WriteLimiter<ServiceKey>,
-    pub(super) repairs: RepairLimiter,
+    repairs: RepairLimiter,
     /// The Services to reconcile again once their current write has finished.
     deferred: HashSet<ServiceKey>,
     /// The Services that are waiting for a free write slot, keyed by their position in the queue.
@@ -73,14 +73,22 @@ impl ServiceWriter {
         if let Some(patch) = patch.and_then(|patch| self.repairs.admit_patch(ctx, service, target, patch)) {
             self.limiter.begin(service.key.clone());
             let service = service.key.clone();
-            ctx.effects.push(Effect::WriteService { service, target, patch });
+            ctx.push_effect(Effect::WriteService { service, target, patch });
         }
     }
 
     /// Records the result of a write. Returns whether a reconcile was deferred while the write was in flight.
-    pub(super) fn finish_write(&mut self, ctx: &Context, key: &ServiceKey, error: Option<&ApiError>) -> bool {
+    pub(super) fn finish_write(
+        &mut self,
+        ctx: &mut Context,
+        key: &ServiceKey,
+        result: &Result<ServiceWriteOutcome, ApiError>,
+    ) -> bool {
+        let is_applied = matches!(result, Ok(ServiceWriteOutcome::Applied(_)));
+        self.repairs.finish_write(ctx, key, is_applied);
+
         // A 404 isn't a failure, because the watch will report that the Service was deleted.
-        let error = error.filter(|error| !error.is_not_found());
+        let error = result.as_ref().err().filter(|error| !error.is_not_found());
         let should_log = self.limiter.finish(key, error, ctx.now.uptime);
         if let Some(error) = error {
             ctx.metrics.client.update_errors.inc();
@@ -89,6 +97,11 @@ impl ServiceWriter {
             }
         }
         self.deferred.remove(key)
+    }
+
+    /// Call this when no other client has reverted a write to the Service for a while.
+    pub(super) fn end_repairs(&mut self, key: &ServiceKey) {
+        self.repairs.end_series(key);
     }
 
     pub(super) fn forget(&mut self, key: &ServiceKey) {
@@ -100,7 +113,8 @@ impl ServiceWriter {
         }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
-        self.deferred.is_empty() && self.queue.is_empty() && self.positions.is_empty()
+    /// Whether the writer remembers nothing except the last write to each of `services`.
+    pub(super) fn is_idle(&self, services: impl Iterator<Item = ServiceKey>) -> bool {
+        self.repairs.is_idle(services) && self.deferred.is_empty() && self.queue.is_empty() && self.positions.is_empty()
     }
 }

@@ -6,12 +6,12 @@ use crds::state::{
     AddressChange, AllocatorState, ForeignHost, Group, MAX_HISTORY_ENTRIES, MAX_LIST_ENTRIES, PendingService, VERSION,
 };
 use crds::{Family, ServiceGroupStatus};
-use decisions::allocation::condition::allocated_condition;
-use decisions::allocation::group_validation::{GroupKey, GroupValidity};
+use decisions::allocation::groups::validation::{GroupKey, GroupValidity};
 use decisions::allocation::history::{AddressHistory, HistoryEntry, HistoryEvent};
 use decisions::allocation::ledger::Ledger;
-use decisions::allocation::pool_usage::PoolUsage;
-use decisions::allocation::readiness::READY;
+use decisions::allocation::ledger::pool_usage::PoolUsage;
+use decisions::allocation::report::readiness::READY;
+use decisions::allocation::service_status::condition::allocated_condition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
@@ -40,8 +40,7 @@ pub(super) fn leader_state(
     now: Timestamp,
 ) -> AllocatorState {
     let groups = groups.validity_by_group().iter();
-    let groups =
-        groups.map(|(key, validity)| group_state(&ctx.ledger, key, validity, statuses.writes.last_written(key)));
+    let groups = groups.map(|(key, validity)| group_state(&ctx.ledger, key, validity, statuses.last_written(key)));
     let hosts = ctx
         .ledger
         .foreign_hosts()

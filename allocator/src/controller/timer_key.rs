@@ -12,6 +12,8 @@ pub(super) enum TimerKey {
     EndRepairs(ServiceKey),
     /// One of the Service's VIPs has been unannounced for long enough to report.
     ReportUnannounced(ServiceKey),
+    /// One of the Service's routed VIPs may have worked for long enough to count as having served.
+    ConfirmRoutes(ServiceKey),
     /// An unresolved conflict with a foreign host is due for another check.
     RecheckForeignHost(ServiceKey),
     /// The wait for the initial list of LBNodes has timed out.
@@ -54,11 +56,12 @@ pub(super) enum TimerKey {
 impl TimerKey {
     /// Returns the timers to cancel when a Service is deleted. Timers for provider calls aren't included, because its
     /// addresses must still be released.
-    pub(super) fn all_for_service(key: &ServiceKey) -> [Self; 5] {
+    pub(super) fn all_for_service(key: &ServiceKey) -> [Self; 6] {
         [
             Self::RetryWrite(key.clone()),
             Self::EndRepairs(key.clone()),
             Self::ReportUnannounced(key.clone()),
+            Self::ConfirmRoutes(key.clone()),
             Self::RecheckForeignHost(key.clone()),
             Self::RepeatEvents(key.clone()),
         ]
@@ -70,6 +73,7 @@ impl TimerKey {
             Self::RetryWrite(_)
                 | Self::EndRepairs(_)
                 | Self::ReportUnannounced(_)
+                | Self::ConfirmRoutes(_)
                 | Self::RecheckForeignHost(_)
                 | Self::RepeatEvents(_)
                 | Self::RetryProviderCall(_)

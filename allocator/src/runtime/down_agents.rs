@@ -4,7 +4,7 @@ use crds::LBNode;
 use crds::lbnode::FIELD_MANAGER;
 use crds::store::ObjectKey;
 use daemon::ApiError;
-use decisions::allocation::agent_presence::agent_down_problem;
+use decisions::allocation::nodes::agent_presence::agent_down_problem;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use kube::core::Request;

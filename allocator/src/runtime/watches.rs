@@ -8,7 +8,7 @@ use std::time::Duration;
 use crds::Parsed;
 use daemon::{EventRecorder, WatchSelector, spawn_watch_with_events};
 use decisions::allocation::cluster_addresses::{from_endpoint_slice, from_node, from_service_cidr};
-use decisions::allocation::node_reports::NodeReport;
+use decisions::allocation::nodes::reports::NodeReport;
 use decisions::placement::api_cache::SLICE_LABEL_SELECTOR;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Client, ResourceExt};
@@ -45,7 +45,6 @@ pub(super) fn spawn_watches(
     spawn_watch_with_events(slices, api_server_slice, recorder, tx, |event| {
         Input::ApiServerEndpoints(to_named_event(event, from_endpoint_slice))
     });
-    tokio::spawn(watch_service_cidrs(client.clone(), tx.clone()));
 
     if config.has_agents {
         let lbnodes = Api::namespaced(client.clone(), &config.namespace);
@@ -54,14 +53,22 @@ pub(super) fn spawn_watches(
         });
         // Watch all namespaces, so that an LBNodeAgent in the wrong one gets a warning event.
         spawn_watch_with_events(Api::all(client.clone()), all, recorder, tx, Input::LBNodeAgent);
-
-        // The agents emit the events about unreadable EndpointSlices.
-        let slices = WatchSelector {
-            labels: Some(SLICE_LABEL_SELECTOR),
-            ..all
-        };
-        daemon::spawn_watch(Api::all(client.clone()), slices, tx, Input::EndpointSlice);
     }
+
+    // Lists run one at a time, in this order. The EndpointSlices come last, because allocation doesn't need them, and
+    // they can be the longest list.
+    let (client, tx, has_agents) = (client.clone(), tx.clone(), config.has_agents);
+    tokio::spawn(async move {
+        watch_service_cidrs(client.clone(), tx.clone()).await;
+        if has_agents {
+            let slices = WatchSelector {
+                labels: Some(SLICE_LABEL_SELECTOR),
+                ..all
+            };
+            // The agents emit the events about unreadable EndpointSlices.
+            daemon::spawn_watch(Api::all(client), slices, &tx, Input::EndpointSlice);
+        }
+    });
 }
 
 /// Watches `ServiceCIDR`s, using the newest API version that the server supports.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
 use crds::record;
-use decisions::allocation::lbnodeagent_status::NodeLabels;
-use decisions::allocation::readiness::ready_condition;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::addresses::reserved::NodeAddresses;
+use decisions::allocation::nodes::lbnodeagent_status::NodeLabels;
+use decisions::allocation::report::readiness::ready_condition;
 use kube::runtime::watcher::Event;
 use serde_json::json;
 
@@ -99,6 +99,20 @@ fn lbnodeagent_is_ready_only_after_nodes_could_report() {
     let problem = json!({"reason": "Bgp", "message": "LBNodeAgent purelb/bgp: node a has no default gateway"});
     report(&mut cluster, "a", json!({"members": 3, "problems": [problem]}));
     assert_eq!(next_readiness(&mut cluster, 1).unwrap(), "False NodeProblem");
+
+    // If the agent publishes the problem's source, the wording decides nothing.
+    for (message, source, expected) in [
+        ("LBNodeAgent purelb/bgp: is not to blame", json!({}), "True Accepted"),
+        (
+            "any wording",
+            json!({"inLBNodeAgent": true, "name": "purelb/bgp"}),
+            "False NodeProblem",
+        ),
+    ] {
+        let problem = json!({"reason": "Bgp", "message": message, "source": source});
+        report(&mut cluster, "a", json!({"members": 3, "problems": [problem]}));
+        assert_eq!(next_readiness(&mut cluster, 1).unwrap(), expected);
+    }
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use allocator::controller::{Effect, Input};
 use allocator::ipam::IpamQuery;
-use decisions::allocation::lbnodeagent_status::NodeLabels;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::addresses::reserved::NodeAddresses;
+use decisions::allocation::nodes::lbnodeagent_status::NodeLabels;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 

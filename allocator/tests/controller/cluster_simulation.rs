@@ -12,14 +12,14 @@ use std::time::Duration;
 use allocator::controller::{Effect, Now};
 use crds::annotations::MANAGED_KEYS;
 use crds::event::Reason;
-use crds::record::{self, Granted};
+use crds::record::{self, ServiceRecord};
 use crds::service::{has_foreign_class, ingress, is_load_balancer};
 use crds::{Classes, Family, ServiceKey, class, conflict};
-use decisions::allocation::condition;
 use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::foreign_request;
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::request::{AddressRequest, ParsedService};
+use decisions::allocation::service_status::condition;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use proptest::prelude::*;
@@ -222,6 +222,10 @@ struct ClusterSimulation {
     undelivered: usize,
     /// The controller has all changes, so each decision can be checked on its own.
     is_in_sync: bool,
+    /// The addresses that each Service name had after the last step.
+    last_addresses: BTreeMap<ServiceKey, Vec<IpAddr>>,
+    /// The addresses that a Service has lost all at once, as in a deletion. They rest, so other Services take them last.
+    resting: BTreeSet<(IpAddr, ServiceKey)>,
 }
 
 impl ClusterSimulation {
@@ -335,6 +339,7 @@ impl ClusterSimulation {
     fn run_until_settled(&mut self) -> Result<(), TestCaseError> {
         let until = self.cluster.uptime() + SETTLE_TIME;
         while let Some(effects) = self.cluster.step(until) {
+            self.track_resting_addresses();
             for effect in effects {
                 self.check_effect(&effect)?;
                 self.cluster.execute_effect(effect);
@@ -343,6 +348,16 @@ impl ClusterSimulation {
         self.cluster
             .advance_time(until.saturating_duration_since(self.cluster.uptime()));
         Ok(())
+    }
+
+    fn track_resting_addresses(&mut self) {
+        for key in (0..8).map(numbered_key) {
+            let current = self.cluster.controller.ledger().addresses_of(&key).to_vec();
+            let last = self.last_addresses.insert(key.clone(), current.clone());
+            if let Some(last) = last.filter(|last| last.iter().all(|ip| !current.contains(ip))) {
+                self.resting.extend(last.into_iter().map(|ip| (ip, key.clone())));
+            }
+        }
     }
 
     /// Checks that an effect is right when it is carried out.
@@ -401,7 +416,10 @@ impl ClusterSimulation {
     fn holders_by_address(&self) -> BTreeMap<IpAddr, Vec<ExpectedHolder>> {
         let mut model: BTreeMap<IpAddr, Vec<ExpectedHolder>> = BTreeMap::new();
         for (key, service) in self.services().iter().filter(|(_, service)| is_load_balancer(service)) {
-            let granted = Granted::read(service).into_iter().flat_map(|granted| granted.addresses);
+            let granted = ServiceRecord::read(service)
+                .granted()
+                .into_iter()
+                .flat_map(|granted| granted.addresses);
             let addresses: BTreeSet<IpAddr> = granted.map(|(ip, _)| ip).chain(ingress(service)).collect();
             for ip in addresses {
                 model.entry(ip).or_default().push(ExpectedHolder::new(key, service));
@@ -477,7 +495,10 @@ impl ClusterSimulation {
     fn check_grant(&self, service: &Service, request: &AddressRequest, after: &Service) -> Result<(), TestCaseError> {
         let model = self.holders_by_address();
         let holder = ExpectedHolder::new(&request.service, service);
-        let recorded = Granted::read(service).into_iter().flat_map(|granted| granted.addresses);
+        let recorded = ServiceRecord::read(service)
+            .granted()
+            .into_iter()
+            .flat_map(|granted| granted.addresses);
         let current: BTreeSet<IpAddr> = recorded.map(|(ip, _)| ip).chain(ingress(service)).collect();
 
         for ip in ingress(after).into_iter().filter(|ip| !current.contains(ip)) {
@@ -552,7 +573,7 @@ impl ClusterSimulation {
     fn check_search_order(&self, request: &AddressRequest, group: &str, ip: IpAddr) -> Result<(), TestCaseError> {
         let model = self.holders_by_address();
         let mut ranges = self.group_ranges(group, Family::of(ip)).unwrap_or_default();
-        if request.former.contains(&ip) {
+        if request.former.contains(&ip) || self.resting.contains(&(ip, request.service.clone())) {
             prop_assert!(ranges.concat().contains(&ip), "the former {ip} is not in {group}");
             return Ok(());
         }
@@ -567,7 +588,8 @@ impl ClusterSimulation {
         }
         let is_skipped = |other: &IpAddr| {
             let is_avoided = is_from_top && [ipv4_address(0), ipv6_address(0)].contains(other);
-            *other != ip && (is_avoided || self.is_wanted_by_other(*other, &request.service))
+            let is_resting = self.resting.iter().any(|(resting, _)| resting == other);
+            *other != ip && (is_avoided || is_resting || self.is_wanted_by_other(*other, &request.service))
         };
         let is_available = |ip: &IpAddr| !model.contains_key(ip) && !is_skipped(ip);
 
@@ -761,7 +783,8 @@ impl ClusterSimulation {
             return Ok(());
         }
 
-        let recorded = Granted::read(service)
+        let recorded = ServiceRecord::read(service)
+            .granted()
             .map(|granted| granted.addresses)
             .unwrap_or_default();
         let recorded: Vec<IpAddr> = recorded.into_iter().map(|(ip, _)| ip).collect();
@@ -979,7 +1002,7 @@ impl ExpectedHolder {
         let static_ip = read("purelb.io/addresses").or(read("metallb.io/loadBalancerIPs"));
         let had_static_ip = record::condition(service, record::FOREIGN_REQUEST)
             .is_some_and(|record| record.message.contains("sharing"));
-        let is_assigned_by_other = Granted::read(service).is_none() && !ingress(service).is_empty();
+        let is_assigned_by_other = ServiceRecord::read(service).granted().is_none() && !ingress(service).is_empty();
         let is_in_effect = static_ip.is_some() || had_static_ip || is_assigned_by_other;
         let foreign_key = read("metallb.io/allow-shared-ip").filter(|_| is_in_effect);
         let sharing_key = read("purelb.io/allow-shared-ip").or(foreign_key).map(ToOwned::to_owned);

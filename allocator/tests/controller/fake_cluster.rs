@@ -16,7 +16,7 @@ use allocator::metrics::AllocatorMetrics;
 use crds::{Classes, ServiceGroup, ServiceKey, SlimService};
 use daemon::ApiError;
 use decisions::Uptime;
-use decisions::allocation::group_validation::GroupKey;
+use decisions::allocation::groups::validation::GroupKey;
 use decisions::allocation::history::{self, StoredSegment};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use allocator::controller::{Effect, Input};
 use allocator::ipam::IpamResponse;
 use crds::ServiceKey;
-use decisions::allocation::node_reports::NodeReport;
+use decisions::allocation::nodes::reports::NodeReport;
 use k8s_openapi::api::core::v1::Service;
 use kube::runtime::watcher::Event;
 use proptest::prelude::ProptestConfig;

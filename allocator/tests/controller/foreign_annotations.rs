@@ -1,10 +1,9 @@
 //! MetalLB's and Cilium's annotations choose a Service's new addresses. A stale value never moves a running Service.
 
-use crds::ServiceKey;
-use crds::record;
 use crds::service::ingress;
-use decisions::allocation::lint::lint_metadata;
+use crds::{ServiceKey, record};
 use decisions::allocation::message_parts::join_all;
+use decisions::allocation::report::lint::lint_metadata;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use allocator::controller::{Effect, Input};
 use crds::record;
-use decisions::allocation::ipam_query::RequestedAddresses;
+use decisions::allocation::addresses::ipam_query::RequestedAddresses;
 use proptest::prelude::*;
 use serde_json::json;
 

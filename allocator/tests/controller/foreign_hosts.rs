@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use allocator::controller::Input;
-use crds::conflict;
+use crds::record::ServiceRecord;
 use crds::service::ingress;
-use decisions::allocation::lbnodeagent_status::NodeLabels;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::addresses::reserved::NodeAddresses;
+use decisions::allocation::nodes::lbnodeagent_status::NodeLabels;
 use kube::runtime::watcher::Event;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -117,7 +117,9 @@ impl Site {
     }
 
     fn shows_conflict(&self) -> bool {
-        !conflict::read(&self.cluster.services[&service_key("web")]).is_empty()
+        !ServiceRecord::read(&self.cluster.services[&service_key("web")])
+            .conflicts()
+            .is_empty()
     }
 }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use allocator::controller::Input;
 use crds::service::ingress;
-use decisions::allocation::condition::allocated_condition;
 use decisions::allocation::message_parts::join_all;
+use decisions::allocation::service_status::condition::allocated_condition;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use allocator::controller::Input;
 use crds::ServiceKey;
 use crds::service::ingress;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::addresses::reserved::NodeAddresses;
 use kube::runtime::watcher::Event;
 use serde_json::json;
 

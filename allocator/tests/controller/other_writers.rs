@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
 use crds::ServiceKey;
-use crds::record::{Announced, Granted};
+use crds::record::ServiceRecord;
 use crds::service::{annotation, ingress};
 use serde_json::{Value, json};
 
@@ -117,8 +117,8 @@ fn undone_writes_slow_down_to_one_a_minute() {
         run_with_operator(&mut cluster, 3 * MINUTE, None);
         let after = &cluster.services[&web_key()];
         assert_eq!(
-            (ingress(after), Granted::read(after)),
-            (ingress(&before), Granted::read(&before)),
+            (ingress(after), ServiceRecord::read(after).granted()),
+            (ingress(&before), ServiceRecord::read(&before).granted()),
             "{undo}"
         );
         assert_eq!(after.metadata.annotations, before.metadata.annotations, "{undo}");
@@ -173,7 +173,7 @@ fn cluster_with_owner() -> FakeCluster {
 }
 
 fn owners_of_web(cluster: &FakeCluster) -> Vec<String> {
-    let owners = Announced::owners(&cluster.services[&web_key()]);
+    let owners = ServiceRecord::read(&cluster.services[&web_key()]).owners();
     owners.into_values().map(|(node, _)| node).collect()
 }
 
@@ -184,7 +184,7 @@ fn run_with_periodic_operator(cluster: &mut FakeCluster, minutes: usize, undos: 
     for undo in undos.iter().cycle().take(60 * minutes) {
         cluster.patch_service(&web_key(), undo);
         for _ in 0..2 {
-            let has_record = Granted::read(&cluster.services[&web_key()]).is_some();
+            let has_record = ServiceRecord::read(&cluster.services[&web_key()]).granted().is_some();
             report_announcement(cluster, "a", has_record);
             let (new_writes, new_events) = run_with_operator(cluster, Duration::from_millis(500), None);
             writes += new_writes;

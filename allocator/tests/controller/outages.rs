@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use allocator::controller::Input;
 use crds::ServiceKey;
-use decisions::allocation::lbnodeagent_status::NodeLabels;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::addresses::reserved::NodeAddresses;
+use decisions::allocation::nodes::lbnodeagent_status::NodeLabels;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
@@ -15,6 +15,7 @@ use crate::service_edits::{manifest_with, parse_settings};
 
 const LOCAL_VIP: &str = "10.0.0.1";
 const ROUTED_VIP: &str = "10.9.0.1";
+const DUAL_VIPS: [&str; 2] = ["10.8.0.1", "fd00:8::1"];
 const NODES: [&str; 2] = ["a", "b"];
 const NONE: [&str; 0] = [];
 
@@ -155,17 +156,56 @@ impl Site {
         }
     }
 
-    /// Returns each series as `NAMESPACE NAME REASON`.
+    /// Returns each outage as `NAMESPACE NAME REASON`, followed by the family if only one is down.
     fn down_after(&mut self, seconds: u64) -> Vec<String> {
         self.run_for(seconds);
+        let series = self.series("purelb_allocator_service_down");
+        series.into_iter().map(|(labels, _)| labels).collect()
+    }
+
+    /// Returns the label values and the value of each series, sorted.
+    fn series(&self, metric: &str) -> Vec<(String, u32)> {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.cluster.metrics.registry()).unwrap();
 
-        let series = text
-            .lines()
-            .filter(|line| line.starts_with("purelb_allocator_service_down{"));
-        let values = series.map(|line| line.split('"').skip(1).step_by(2).collect::<Vec<_>>().join(" "));
-        values.collect()
+        let lines = text.lines().filter(|line| line.starts_with(&format!("{metric}{{")));
+        let series = lines.map(|line| {
+            let labels = line.split('"').skip(1).step_by(2).collect::<Vec<_>>().join(" ");
+            let (_, value) = line.rsplit_once(' ').unwrap();
+            (labels.trim_end().to_owned(), value.parse().unwrap())
+        });
+        let mut series: Vec<_> = series.collect();
+        series.sort();
+        series
+    }
+
+    /// Creates or changes `web`, with routed VIPs in these families.
+    fn set_families(&mut self, policy: &str, families: &[&str]) {
+        let v4 = json!({"pool": "10.8.0.1-10.8.0.9", "subnet": "10.8.0.0/24"});
+        let v6 = json!({"pool": "fd00:8::1-fd00:8::9", "subnet": "fd00:8::/64"});
+        self.cluster
+            .put_group("dual", &json!({"remote": {"v4pool": v4, "v6pool": v6}}));
+
+        let key = service_key("web");
+        if !self.cluster.services.contains_key(&key) {
+            self.create(&key, "dual", policy);
+        }
+        let family_policy = if families.len() == 2 {
+            "RequireDualStack"
+        } else {
+            "SingleStack"
+        };
+        let patch = json!({"spec": {"ipFamilies": families, "ipFamilyPolicy": family_policy}});
+        self.cluster.patch_service(&key, &patch);
+    }
+
+    /// Each node has a working session, but none for `ips`. With the `Local` policy, only the Pod's node holds them.
+    fn lose_routes(&mut self, policy: &str, ips: &[&str]) {
+        let patch = json!({"unadvertised": session_down(ips)["unadvertised"]});
+        self.change_status("a", &patch);
+        if policy == "Cluster" {
+            self.change_status("b", &patch);
+        }
     }
 }
 
@@ -436,4 +476,120 @@ fn outage_soon_after_the_first_routing_daemon_is_exported() {
     assert_eq!(site.down_after(20), NONE);
     site.change_status("a", &session_down(&[ROUTED_VIP]));
     assert_eq!(site.down_after(5).len(), 1);
+}
+
+/// The outage of `web` after [`Site::lose_routes`]. With the `Local` policy, the other node reports no problem.
+fn route_outage(policy: &str) -> String {
+    let reason = if policy == "Local" {
+        "NotAdvertised"
+    } else {
+        "NoSession"
+    };
+    format!("default web {reason}")
+}
+
+#[test]
+fn lost_family_is_an_outage_across_restarts() {
+    for policy in ["Cluster", "Local"] {
+        let outage = route_outage(policy);
+        let mut site = Site::new();
+        site.set_families(policy, &["IPv4", "IPv6"]);
+        assert_eq!(site.down_after(60), NONE);
+        site.restart();
+
+        site.lose_routes(policy, &DUAL_VIPS[..1]);
+        assert_eq!(site.down_after(1), [format!("{outage} IPv4")], "{policy}");
+        site.restart();
+        assert_eq!(site.down_after(1), [format!("{outage} IPv4")], "{policy}");
+
+        site.lose_routes(policy, &DUAL_VIPS);
+        assert_eq!(site.down_after(1), [outage], "{policy}");
+        site.lose_routes(policy, &[]);
+        assert_eq!(site.down_after(1), NONE, "{policy}");
+    }
+}
+
+#[test]
+fn family_that_never_worked_is_no_outage() {
+    for (policy, is_added_later) in [("Cluster", false), ("Local", false), ("Cluster", true)] {
+        let outage = route_outage(policy);
+        let mut site = Site::new();
+        if is_added_later {
+            site.set_families(policy, &["IPv4"]);
+            site.run_for(60);
+        }
+        site.set_families(policy, &["IPv4", "IPv6"]);
+        site.run_for(15);
+        site.lose_routes(policy, &DUAL_VIPS[1..]);
+        assert_eq!(site.down_after(120), NONE, "{policy}");
+        site.restart();
+        assert_eq!(site.down_after(60), NONE, "{policy}");
+
+        site.lose_routes(policy, &DUAL_VIPS);
+        assert_eq!(site.down_after(1), [outage], "{policy}");
+    }
+}
+
+#[test]
+fn rollout_does_not_make_a_family_count_as_having_worked() {
+    let mut site = Site::new();
+    site.set_families("Cluster", &["IPv4", "IPv6"]);
+    site.run_for(15);
+    site.lose_routes("Cluster", &DUAL_VIPS[1..]);
+    site.run_for(60);
+
+    // A restarted agent reports the missing route only after a delay, and the next one restarts in the meantime.
+    let reported = json!({"unadvertised": session_down(&DUAL_VIPS[1..])["unadvertised"]});
+    for (restarted, previous) in [("a", "b"), ("b", "a")].repeat(3) {
+        site.change_status(restarted, &json!({"unadvertised": null}));
+        site.run_for(2);
+        site.change_status(previous, &reported);
+        site.run_for(10);
+    }
+    site.lose_routes("Cluster", &DUAL_VIPS[1..]);
+    assert_eq!(site.down_after(120), NONE);
+}
+
+#[test]
+fn conflict_at_the_owner_is_an_outage() {
+    let mut site = Site::with_service("local", "Cluster");
+    let duplicate = json!({"duplicates": [{"ip": LOCAL_VIP, "mac": "02:00:00:00:00:01", "interface": "eth0"}]});
+    site.change_status("b", &duplicate);
+    assert_eq!(site.down_after(1), NONE, "b doesn't own the VIP");
+
+    site.change_status("a", &duplicate);
+    assert_eq!(site.down_after(1), ["default web HeldByAnotherHost"]);
+    site.change_status("a", &json!({"duplicates": null}));
+    assert_eq!(site.down_after(1), NONE);
+}
+
+#[test]
+fn pending_services_and_namespace_usage_are_exported() {
+    let mut site = Site::new();
+    let pool = json!({"pool": "10.7.0.1-10.7.0.9", "subnet": "10.7.0.0/24"});
+    site.cluster.put_group(
+        "limited",
+        &json!({"remote": {"v4pool": pool}, "maxAddressesPerNamespace": 2}),
+    );
+    for (namespace, name) in [("shop", "a"), ("shop", "b"), ("shop", "c"), ("hr", "a")] {
+        site.create(&ServiceKey::new(namespace, name), "limited", "Cluster");
+        site.run_for(1);
+    }
+
+    let pending = |site: &Site| site.series("purelb_allocator_service_pending");
+    let usage = |site: &Site| site.series("purelb_address_pool_namespace_used");
+    let shop_usage = ("limited IPv4 shop".to_owned(), 2);
+    assert_eq!(pending(&site), [("shop c".to_owned(), 1)]);
+    assert_eq!(usage(&site), [("limited IPv4 hr".to_owned(), 1), shop_usage.clone()]);
+    assert_eq!(
+        site.series("purelb_address_pool_namespace_limit"),
+        [("limited".to_owned(), 2)]
+    );
+
+    site.cluster.delete_service(&ServiceKey::new("shop", "c"));
+    site.run_for(1);
+    assert_eq!(pending(&site), []);
+    site.cluster.delete_service(&ServiceKey::new("hr", "a"));
+    site.run_for(1);
+    assert_eq!(usage(&site), [shop_usage]);
 }

@@ -9,9 +9,9 @@ use crds::annotations::{
     ADDRESSES, ALLOW_SHARED_IP, LAST_ADDRESSES, MANAGED_KEYS, MULTI_POOL, RE_EVALUATE, SERVICE_GROUP,
 };
 use crds::service::{annotation, ingress};
-use decisions::allocation::lbnodeagent_status::NodeLabels;
+use decisions::allocation::addresses::reserved::NodeAddresses;
 use decisions::allocation::message_parts::join_all;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::nodes::lbnodeagent_status::NodeLabels;
 use kube::runtime::watcher::Event;
 use proptest::prelude::*;
 use serde_json::{Value, json};

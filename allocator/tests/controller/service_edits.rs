@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crds::annotations::USER_KEYS;
 use crds::service::ingress;
-use decisions::allocation::condition::allocated_condition;
 use decisions::allocation::message_parts::join_all;
+use decisions::allocation::service_status::condition::allocated_condition;
 use decisions::placement::api_cache::{ApiCache, WatchEvent};
 use decisions::placement::plan::ManagedService;
 use kube::runtime::watcher::Event;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use allocator::controller::{Effect, Input};
 use allocator::ipam::{IpamError, IpamResponse};
 use crds::ServiceKey;
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::service::{annotation, ingress};
-use decisions::allocation::condition::allocated_condition;
-use decisions::allocation::lbnodeagent_status::NodeLabels;
-use decisions::allocation::node_reports::NodeReport;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::addresses::reserved::NodeAddresses;
+use decisions::allocation::nodes::lbnodeagent_status::NodeLabels;
+use decisions::allocation::nodes::reports::NodeReport;
+use decisions::allocation::service_status::condition::allocated_condition;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
@@ -687,7 +687,8 @@ fn status_overrides_stale_record_after_rollback() {
 
             let stored = &cluster.services[&web_key()];
             assert_eq!(ingress(stored), parse_ips(case.expected), "{name}");
-            let granted = Granted::read(stored)
+            let granted = ServiceRecord::read(stored)
+                .granted()
                 .map(|granted| granted.addresses)
                 .unwrap_or_default();
             let recorded: Vec<IpAddr> = granted.into_iter().map(|(ip, _)| ip).collect();
@@ -816,7 +817,11 @@ fn purelb_provider_address_is_adopted() {
 
         let stored = &cluster.services[&web_key()];
         assert_eq!(ingress(stored), [ip], "{name}");
-        assert_eq!(Granted::read(stored).unwrap().groups(), ["book"], "{name}");
+        assert_eq!(
+            ServiceRecord::read(stored).granted().unwrap().groups(),
+            ["book"],
+            "{name}"
+        );
         assert_eq!(
             stored.metadata.finalizers.as_deref().unwrap(),
             ["ipam.purelb.io/book"],

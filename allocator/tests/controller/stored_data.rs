@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allocator::controller::Input;
-use crds::conflict::{self, Conflict};
+use crds::conflict::Conflict;
 use crds::parsed::Parsed;
 use crds::problem::ProblemReason;
-use crds::record::{self, Announced, Granted, NodeSelectors, Owners};
+use crds::record::{self, ServiceRecord};
 use crds::service::ingress;
 use crds::{LBNode, LBNodeAgent, ServiceGroup};
 use decisions::allocation::history::{self, HistoryEntry, HistoryEvent, StoredSegment};
-use decisions::allocation::node_reports::NodeReport;
+use decisions::allocation::nodes::reports::NodeReport;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -157,28 +157,36 @@ impl StoredRelease {
         for stored in &self.services {
             let name = stored.name_any();
             let service = &cluster.services[&service_key(&name)];
-            let granted = Granted::read(service).unwrap();
+            let granted = ServiceRecord::read(service).granted().unwrap();
             assert_eq!(ingress(service), ingress(stored), "{name}");
             assert!(ingress(stored).into_iter().all(|ip| granted.contains(ip)), "{name}");
 
             // Without a stored grant, only a forgeable annotation names the deleted group.
-            let is_group_known = name != "orphan" || Granted::read(stored).is_some();
+            let is_group_known = name != "orphan" || ServiceRecord::read(stored).granted().is_some();
             let group = is_group_known.then(|| BTreeMap::from(GROUPS)[name.as_str()]);
             assert_eq!(granted.groups(), group.as_slice(), "{name}");
 
-            if let Some(stored_grant) = Granted::read(stored) {
+            if let Some(stored_grant) = ServiceRecord::read(stored).granted() {
                 assert_eq!(granted, stored_grant, "{name}");
-                assert_eq!(Owners::served(service), Owners::served(stored), "{name}");
+                assert_eq!(
+                    ServiceRecord::read(service).served_addresses(),
+                    ServiceRecord::read(stored).served_addresses(),
+                    "{name}"
+                );
             }
             if record::condition(stored, record::OWNERS).is_some_and(|owners| owners.message.contains("served")) {
-                assert_eq!(Vec::from_iter(Owners::served(service)), ingress(stored), "{name}");
+                assert_eq!(
+                    Vec::from_iter(ServiceRecord::read(service).served_addresses()),
+                    ingress(stored),
+                    "{name}"
+                );
             }
-            let selectors = NodeSelectors::read(stored);
+            let selectors = ServiceRecord::read(stored).node_selectors();
             assert_eq!(
                 selectors.0.is_empty(),
                 record::condition(stored, record::NODE_SELECTOR).is_none()
             );
-            assert_eq!(NodeSelectors::read(service), selectors, "{name}");
+            assert_eq!(ServiceRecord::read(service).node_selectors(), selectors, "{name}");
         }
     }
 
@@ -187,14 +195,27 @@ impl StoredRelease {
         for service in services {
             // If the checksum changed, the owners would still be found, but in the text.
             let has_owners = record::condition(service, record::OWNERS).is_some();
-            assert_eq!(Owners::read(service).is_some(), has_owners, "{}", service.name_any());
-            owners.extend(Announced::owners(service).into_iter().map(|(ip, (node, _))| (ip, node)));
+            assert_eq!(
+                ServiceRecord::read(service).current_owners().is_some(),
+                has_owners,
+                "{}",
+                service.name_any()
+            );
+            owners.extend(
+                ServiceRecord::read(service)
+                    .owners()
+                    .into_iter()
+                    .map(|(ip, (node, _))| (ip, node)),
+            );
         }
         assert_eq!(owners, self.network.holders);
     }
 
     fn check_conflict<'a>(&self, services: impl IntoIterator<Item = &'a Service>) {
-        let conflicts: Vec<_> = services.into_iter().flat_map(conflict::read).collect();
+        let conflicts: Vec<_> = services
+            .into_iter()
+            .flat_map(|service| ServiceRecord::read(service).conflicts())
+            .collect();
         let expected = Conflict {
             mac: self.network.conflicting_host.parse().unwrap(),
             node: "m".into(),

@@ -6,8 +6,8 @@ use std::time::Duration;
 use allocator::controller::{Effect, Input};
 use crds::ServiceGroupStatus;
 use crds::service::ingress;
-use decisions::allocation::node_reports::NodeReport;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::addresses::reserved::NodeAddresses;
+use decisions::allocation::nodes::reports::NodeReport;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 

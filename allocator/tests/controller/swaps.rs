@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crds::service::ingress;
-use decisions::allocation::condition::allocated_condition;
 use decisions::allocation::message_parts::join_all;
+use decisions::allocation::service_status::condition::allocated_condition;
 use serde_json::json;
 
 use crate::fake_cluster::FakeCluster;

@@ -6,9 +6,9 @@ use allocator::controller::{Effect, Input};
 use allocator::ipam::IpamResponse;
 use crds::ServiceKey;
 use crds::service::ingress;
-use decisions::allocation::condition::allocated_condition;
+use decisions::allocation::addresses::reserved::NodeAddresses;
 use decisions::allocation::message_parts::join_all;
-use decisions::allocation::reserved::NodeAddresses;
+use decisions::allocation::service_status::condition::allocated_condition;
 use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 
@@ -124,6 +124,28 @@ fn selected_namespace_is_confined_like_a_listed_one() {
     assert_eq!(teams.create("review/stray", "addresses=10.0.0.5"), "NamespaceDenied");
     assert_eq!(teams.create("lab/web", ""), "0.1");
     assert_eq!(teams.group_status("shop").bound_namespaces, Some(vec!["review".into()]));
+}
+
+#[test]
+fn missing_namespace_label_is_named_as_the_cause() {
+    let mut teams = Teams {
+        cluster: FakeCluster::default(),
+    };
+    teams.cluster.put_namespace("lab", None);
+    teams.put_group("shop", &group(1, 9, "namespaceSelector: {matchLabels: {team: shop}}"));
+    assert_eq!(teams.create("lab/web", ""), "UnknownPool");
+    assert!(teams.message("lab/web").contains("lists or selects namespace \"lab\""));
+    assert_eq!(teams.create("lab/named", "service-group=default"), "UnknownPool");
+    assert!(teams.message("lab/named").contains("unknown pool \"default\""));
+
+    teams.cluster.put_namespace("lab", Some("shop"));
+    teams.settle();
+    assert_eq!(teams.state("lab/web"), "1.1");
+
+    teams.cluster.put_namespace("other", None);
+    assert_eq!(teams.create("other/web", ""), "UnknownPool");
+    teams.put_group("default", &group(0, 9, ""));
+    assert_eq!([teams.state("lab/named"), teams.state("other/web")], ["0.1", "0.2"]);
 }
 
 #[test]
@@ -243,10 +265,10 @@ fn service_beyond_the_limit_waits_for_room() {
 
     teams.cluster.restart();
     teams.delete("a/one");
-    assert_eq!([teams.state("a/three"), teams.state("a/four")], ["0.1", LIMIT_REACHED]);
+    assert_eq!([teams.state("a/three"), teams.state("a/four")], ["0.4", LIMIT_REACHED]);
 
     teams.put_group("default", &group(0, 9, "maxAddressesPerNamespace: 3"));
-    assert_eq!(teams.state("a/four"), "0.4");
+    assert_eq!(teams.state("a/four"), "0.5");
 }
 
 #[test]
@@ -551,4 +573,179 @@ fn resting_address_is_the_last_resort() {
         [teams.create("edge/web", ""), teams.create("hr/web", "")],
         ["0.3", "0.1"]
     );
+}
+
+// ---- Services that are deleted and applied again ----
+
+impl Teams {
+    /// Creates Services, deletes them all, and creates them again in the opposite order. Before that, it creates one
+    /// more Service in their namespace. Every Service must get its own addresses back.
+    #[track_caller]
+    fn assert_addresses_return(&mut self, services: &[(&str, &str)]) {
+        for (name, settings) in services {
+            self.create(name, settings);
+        }
+        let before: Vec<String> = services.iter().map(|(name, _)| self.state(name)).collect();
+        assert!(before.iter().all(|state| state.starts_with('0')), "{before:?}");
+
+        for (name, _) in services {
+            self.delete(name);
+        }
+        self.create("shop/newcomer", "");
+        for (index, (name, settings)) in services.iter().enumerate().rev() {
+            assert_eq!(self.create(name, settings), before[index], "{name}");
+        }
+    }
+}
+
+#[test]
+fn recreated_services_get_their_own_addresses() {
+    Teams::new("").assert_addresses_return(&[("shop/db", ""), ("shop/mqtt", ""), ("shop/web", "")]);
+    Teams::new("maxAddressesPerNamespace: 3").assert_addresses_return(&[("shop/db", ""), ("shop/web", "")]);
+}
+
+#[test]
+fn recreated_services_get_every_family_range_and_group_back() {
+    let mut spec = group(0, 9, "");
+    spec["remote"]["v4pools"]
+        .as_array_mut()
+        .unwrap()
+        .push(json!({"pool": "10.0.1.1-10.0.1.9", "subnet": "10.0.1.0/24"}));
+    spec["remote"]["v6pools"] = json!([{"pool": "fd00::1-fd00::9", "subnet": "fd00::/64"}]);
+
+    for settings in [
+        "ipFamilyPolicy=RequireDualStack ipFamilies=[IPv4,IPv6]",
+        "multi-pool=true",
+        "service-group=default,second",
+    ] {
+        let mut teams = Teams::new("");
+        teams.put_group("default", &spec);
+        teams.put_group("second", &group(2, 9, ""));
+        teams.assert_addresses_return(&[("shop/db", settings), ("shop/web", settings)]);
+    }
+}
+
+#[test]
+fn any_recreated_partner_brings_a_shared_address_back() {
+    for first in ["shop/tcp", "shop/udp"] {
+        let mut teams = Teams::new("");
+        let partners = [
+            ("shop/tcp", "allow-shared-ip=dns"),
+            ("shop/udp", "allow-shared-ip=dns ports=[{port:53}]"),
+        ];
+        teams.create("shop/web", "");
+        for (name, settings) in partners {
+            assert_eq!(teams.create(name, settings), "0.2");
+        }
+        for name in ["shop/web", "shop/tcp", "shop/udp"] {
+            teams.delete(name);
+        }
+
+        let (early, late): (Vec<_>, Vec<_>) = partners.into_iter().partition(|(name, _)| *name == first);
+        for (name, settings) in early.into_iter().chain(late) {
+            assert_eq!(teams.create(name, settings), "0.2", "{name} after {first}");
+        }
+    }
+}
+
+#[test]
+fn requests_and_rules_come_before_a_resting_address() {
+    for (settings, expected) in [
+        ("", "0.1"),
+        ("addresses=10.0.0.5", "0.5"),
+        ("purelb.io/last-addresses=10.0.0.5", "0.5"),
+        ("service-group=public", "1.1"),
+        ("labels={tier:public}", "1.1"),
+        ("allow-shared-ip=dns", "0.2"),
+    ] {
+        let mut teams = Teams::new("");
+        let selector = "order: 1, serviceSelector: {matchLabels: {tier: public}}";
+        teams.put_group("public", &group(1, 9, selector));
+        teams.create("shop/web", "");
+        teams.create("shop/dns", "allow-shared-ip=dns ports=[{port:53}]");
+        teams.delete("shop/web");
+        assert_eq!(teams.create("shop/web", settings), expected, "{settings}");
+    }
+}
+
+#[test]
+fn recreated_service_is_subject_to_limits_and_reservations() {
+    let mut teams = Teams::new("maxAddressesPerNamespace: 1");
+    teams.create("shop/web", "");
+    teams.delete("shop/web");
+    assert_eq!(teams.create("shop/other", ""), "0.2");
+    assert_eq!(teams.create("shop/web", ""), LIMIT_REACHED);
+    teams.delete("shop/other");
+    assert_eq!(teams.state("shop/web"), "0.1");
+
+    teams.delete("shop/web");
+    teams.reserve("10.0.0.1");
+    assert_eq!(teams.create("shop/web", ""), "0.3");
+}
+
+#[test]
+fn recreated_service_returns_to_its_fallback_group() {
+    for fields in ["order: 1", "order: 1, namespaces: [shop]"] {
+        let mut teams = Teams::new("");
+        teams.put_group("small", &group(1, 1, fields));
+        assert_eq!(["shop/db", "shop/web"].map(|it| teams.create(it, "")), ["1.1", "0.1"]);
+
+        teams.delete("shop/db");
+        teams.delete("shop/web");
+        assert_eq!(["shop/web", "shop/db"].map(|it| teams.create(it, "")), ["0.1", "1.1"]);
+    }
+}
+
+#[test]
+fn recreated_service_leaves_a_group_for_all_namespaces_for_its_own() {
+    let all = "order: 2, namespaceSelector: {matchExpressions: [{key: team, operator: Exists}]}";
+    let mut teams = Teams::new(all);
+    teams.cluster.put_namespace("shop", Some("shop"));
+    assert_eq!(teams.create("shop/web", ""), "0.1");
+
+    teams.put_group("shop", &group(1, 9, "order: 1, namespaces: [shop]"));
+    teams.delete("shop/web");
+    assert_eq!(teams.create("shop/web", ""), "1.1");
+}
+
+#[test]
+fn service_that_is_recreated_without_its_group_leaves_it() {
+    let mut teams = Teams::new("order: 1");
+    teams.put_group("public", &group(1, 9, "order: 2"));
+    assert_eq!(teams.create("shop/web", "service-group=public"), "1.1");
+
+    teams.delete("shop/web");
+    assert_eq!(teams.create("shop/web", ""), "0.1");
+}
+
+#[test]
+fn service_that_is_recreated_without_its_static_ip_leaves_it_to_another() {
+    let mut teams = Teams::new("");
+    assert_eq!(teams.create("shop/old", "addresses=10.0.0.5"), "0.5");
+
+    teams.delete("shop/old");
+    assert_eq!(teams.create("shop/old", ""), "0.1");
+    assert_eq!(teams.create("shop/new", "addresses=10.0.0.5"), "0.5");
+}
+
+#[test]
+fn deleted_services_address_is_taken_last_and_then_forgotten() {
+    let mut teams = Teams::new("");
+    teams.put_group("default", &group(0, 3, ""));
+    for name in ["edge/web", "shop/web"] {
+        teams.create(name, "");
+    }
+    for name in ["edge/web", "shop/web"] {
+        teams.delete(name);
+    }
+    // A namespace's own resting address comes before another namespace's.
+    assert_eq!(["shop/a", "shop/b"].map(|it| teams.create(it, "")), ["0.3", "0.2"]);
+
+    teams.put_group("default", &group(0, 9, ""));
+    teams.delete("shop/b");
+    assert_eq!(["shop/web", "shop/b"].map(|it| teams.create(it, "")), ["0.4", "0.2"]);
+
+    teams.delete("shop/web");
+    teams.cluster.run_for(10 * MINUTE);
+    assert_eq!(teams.create("shop/web", ""), "0.1");
 }

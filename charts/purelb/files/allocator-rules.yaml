@@ -5,9 +5,9 @@ groups:
   - name: purelb-allocator
     rules:
       - alert: PureLBServiceDown
-        # The only alert with the namespace of a Service, so that it reaches the Service's team. A changed reason does not restart the wait.
+        # It has the namespace of the Service, so that it reaches the Service's team. A changed reason does not restart the wait.
         expr: >-
-          max by (cluster, namespace, service) (
+          max by (cluster, namespace, service, family) (
             label_replace(label_replace(purelb_allocator_service_down > 0,
               "namespace", "$1", "service_namespace", "(.+)"), "service", "$1", "service_name", "(.+)")
           )
@@ -16,7 +16,32 @@ groups:
         keep_firing_for: 2m
         labels: {severity: critical}
         annotations:
-          summary: 'Service {{ $labels.namespace }}/{{ $labels.service }} has ready Pods, but no working VIP'
+          summary: 'Service {{ $labels.namespace }}/{{ $labels.service }} has ready Pods, but no working {{ with $labels.family }}{{ . }} {{ end }}VIP'
+          description: 'Run kubectl purelb explain {{ $labels.service }} -n {{ $labels.namespace }}, or kubectl describe service: it gives the cause.'
+      - alert: PureLBServicesUnreachable
+        # A team causes NoAddress and NoEndpoint itself, and PureLBAddressConflict already pages for HeldByAnotherHost.
+        expr: >-
+          count by (cluster) (max by (cluster, service_namespace, service_name) (
+            purelb_allocator_service_down{reason!~"NoAddress|NoEndpoint|HeldByAnotherHost"} > 0
+          ))
+        for: 2m
+        keep_firing_for: 2m
+        labels: {severity: critical, namespace: purelb}
+        annotations:
+          summary: '{{ $value }} Services are down because of the nodes or the network'
+          description: 'Run kubectl purelb check: it names the Services and the cause, such as lost BGP sessions.'
+      - alert: PureLBServicePending
+        # It has the namespace of the Service, like PureLBServiceDown.
+        expr: >-
+          max by (cluster, namespace, service) (
+            label_replace(label_replace(purelb_allocator_service_pending > 0,
+              "namespace", "$1", "service_namespace", "(.+)"), "service", "$1", "service_name", "(.+)")
+          )
+        for: 15m
+        keep_firing_for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Service {{ $labels.namespace }}/{{ $labels.service }} has been waiting for an address for 15 minutes'
           description: 'Run kubectl purelb explain {{ $labels.service }} -n {{ $labels.namespace }}, or kubectl describe service: it gives the cause.'
       - alert: PureLBPoolNearlyFull
         # A group with one address reserves it for one Service. The size is 0 if an external provider does not report it.
@@ -57,12 +82,28 @@ groups:
           summary: '{{ $value }} ServiceGroups are in the wrong namespace'
           description: 'Run kubectl get servicegroups -A, and move them to the namespace of the allocator.'
       - alert: PureLBNoLeader
-        expr: max by (cluster) (purelb_allocator_leading) < 1 or absent(purelb_allocator_leading)
+        # An allocator whose scrape fails may be the active one.
+        expr: >-
+          max by (cluster) (purelb_allocator_leading) < 1
+          unless on (cluster) (up == 0 and on (cluster, job, instance) last_over_time(purelb_allocator_leading[1d]))
         for: 2m
         labels: {severity: critical, namespace: purelb}
         annotations:
           summary: 'No allocator is active: new Services get no address'
           description: 'Check the Pods of the allocator Deployment and the purelb-allocator Lease: one Pod must be running and hold the Lease.'
+      - alert: PureLBAllocatorUnreachable
+        # It is critical because the only allocator may be down, and because no outage is reported without its metrics.
+        # A scrape that fails now and then keeps resetting PureLBNoLeader, so a failure counts here for longer than that alert waits.
+        expr: >-
+          (
+            count by (cluster) (min_over_time(up[3m]) == 0 and on (cluster, job, instance) last_over_time(purelb_allocator_leading[1d]))
+            unless on (cluster) purelb_allocator_leading > 0
+          ) or on () absent(purelb_allocator_leading)
+        for: 2m
+        labels: {severity: critical, namespace: purelb}
+        annotations:
+          summary: 'Prometheus cannot scrape the allocator: it is down, or the scrape is misconfigured'
+          description: 'Check the Pods of the allocator Deployment. If they are running, read the error on the Targets page of Prometheus: the scrape needs HTTPS and a token.'
       - alert: PureLBTwoLeaders
         expr: sum by (cluster) (purelb_allocator_leading) > 1
         for: 2m

@@ -20,6 +20,10 @@ nameOverride: ""
 # Ignored, and kept for compatibility with PureLB's chart. The workloads are always named allocator and lbnodeagent.
 fullnameOverride: ""
 
+# Labels for all Pods and other objects, except the CRDs and extraObjects. Here and in podLabels, the chart refuses the labels that it sets itself:
+# app, component, helm.sh/chart, and app.kubernetes.io/name, instance, component, version and managed-by.
+commonLabels: {}
+
 # PriorityClass of all workloads. Empty: system-cluster-critical for the allocator and system-node-critical for the node agents, BIRD and FRR,
 # because a node loses its addresses or routes if one of them is evicted.
 priorityClassName: ""
@@ -44,6 +48,10 @@ memberlistSecondaryKey: ""
 # Liveness (/healthz) and readiness (/readyz) probes for both workloads. They use port 7936, which the agents bind to 127.0.0.1.
 probes:
   enabled: true
+  # Timing of each probe: initialDelaySeconds, periodSeconds, timeoutSeconds and failureThreshold.
+  liveness: {}
+  readiness:
+    periodSeconds: 5
 
 # Run a Job that updates outdated CRDs before each installation and upgrade, because Helm doesn't update them. Its ServiceAccount can patch
 # these CRDs and create any CRD, and is deleted when the Job succeeds. If false, apply the chart's crds/ directory yourself.
@@ -105,6 +113,20 @@ allocator:
   nodeSelector: {}
   # Pod tolerations.
   tolerations: []
+  # Annotations for the Deployment.
+  annotations: {}
+  # Additional Pod labels and annotations. The Pods of the CRD Job and of `helm test` get them too.
+  podLabels: {}
+  podAnnotations: {}
+  # Pod affinity. The Pods of the CRD Job and of `helm test` get only its nodeAffinity.
+  affinity: {}
+  # PriorityClass, which takes precedence over the top-level priorityClassName.
+  priorityClassName: ""
+  # RuntimeClass of the Pods.
+  runtimeClassName: ""
+  # Annotations for the ServiceAccount.
+  serviceAccount:
+    annotations: {}
   # Topology spread constraints. By default, replicas run on different nodes if possible.
   topologySpreadConstraints: []
   # Allow only one Pod at a time to be evicted, if there are several replicas.
@@ -224,6 +246,20 @@ lbnodeagent:
     - key: node-role.kubernetes.io/master
       operator: Exists
       effect: NoSchedule
+  # Annotations for the DaemonSet.
+  annotations: {}
+  # Additional Pod labels and annotations.
+  podLabels: {}
+  podAnnotations: {}
+  # Pod affinity.
+  affinity: {}
+  # PriorityClass, which takes precedence over the top-level priorityClassName.
+  priorityClassName: ""
+  # RuntimeClass of the Pods.
+  runtimeClassName: ""
+  # Annotations for the ServiceAccount.
+  serviceAccount:
+    annotations: {}
   # Pod security context.
   securityContext:
     runAsUser: 0
@@ -251,6 +287,17 @@ bird:
   nodeSelector: {}
   # Pod tolerations. By default, the daemon doesn't run on control-plane nodes, so routers send them no traffic.
   tolerations: []
+  # Annotations for the DaemonSets.
+  annotations: {}
+  # Additional Pod labels and annotations.
+  podLabels: {}
+  podAnnotations: {}
+  # Pod affinity.
+  affinity: {}
+  # PriorityClass, which takes precedence over the top-level priorityClassName.
+  priorityClassName: ""
+  # RuntimeClass of the Pods.
+  runtimeClassName: ""
   # Pod security context. With SELinux, set seLinuxOptions: {type: spc_t} here and for lbnodeagent (docs/platform-guides.md).
   securityContext: {}
   # Upgrade each Pod only when you delete it. Use this if your routers lack graceful restart (docs/routing-reference.md).
@@ -264,6 +311,12 @@ frr:
       memory: 200Mi
   nodeSelector: {}
   tolerations: []
+  annotations: {}
+  podLabels: {}
+  podAnnotations: {}
+  affinity: {}
+  priorityClassName: ""
+  runtimeClassName: ""
   securityContext: {}
   updateOnDelete: false
 
@@ -308,7 +361,8 @@ Prometheus:
   # URL where you publish the output of `make docs`, such as https://docs.example/bellwether. Adds a runbook_url annotation to each alert.
   docsURL: ""
   # Serve metrics over TLS, and only to users who can get the /metrics non-resource URL. The monitors below get a token from the chart.
-  # Other scrapers must send their own. If you disable this, any Pod or host can read every Service's name, addresses and traffic.
+  # Other scrapers must send their own (docs/monitoring.md). If you disable this, the Pods get prometheus.io/scrape annotations, and any Pod or
+  # host can read every Service's name, addresses and traffic.
   auth:
     enabled: true
   allocator:
@@ -327,6 +381,8 @@ Prometheus:
       enabled: false
       # Labels that your Prometheus selects PodMonitors by.
       extraLabels: {}
+      # PodMonitor endpoints, with the same defaults, such as [{port: metrics, interval: 15s, metricRelabelings: […]}].
+      endpoints: []
     # Create a PrometheusRule with alerts for the Prometheus Operator.
     prometheusRules:
       enabled: false
@@ -348,6 +404,7 @@ Prometheus:
     podMonitor:
       enabled: false
       extraLabels: {}
+      endpoints: []
     prometheusRules:
       enabled: false
       namespace: ""

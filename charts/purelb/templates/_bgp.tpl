@@ -180,7 +180,7 @@ data:
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  {{- include "purelb.metadata" $component | nindent 2 }}
+  {{- include "purelb.metadata" (dict "root" $root "component" $name "annotations" $values.annotations) | nindent 2 }}
 spec:
   # Nodes are updated one by one. The next one follows when the first session of this one is up again.
   updateStrategy:
@@ -197,10 +197,8 @@ spec:
       {{- include "purelb.selectorLabels" $component | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "purelb.labels" $component | nindent 8 }}
-      annotations:
-        checksum/start: {{ .start | sha256sum }}
+      {{- $annotations := dict "checksum/start" (sha256sum .start) }}
+      {{- include "purelb.podMetadata" (dict "root" $root "component" $name "workload" .daemon "annotations" $annotations) | nindent 6 }}
     spec:
       serviceAccountName: lbnodeagent
       # Only the container "bgp" gets a token.
@@ -209,7 +207,7 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      priorityClassName: {{ $root.Values.priorityClassName | default "system-node-critical" }}
+      {{- include "purelb.podScheduling" (dict "root" $root "workload" .daemon "priorityClassName" "system-node-critical") | nindent 6 }}
       {{- with $values.securityContext }}
       securityContext:
         {{- toYaml . | nindent 8 }}

@@ -42,7 +42,8 @@ with a user's CPU limit, and Kubernetes rejects a request above the limit.
 {{- end }}
 
 {{/*
-The labels of an object. Called with {root, component}. The component is "" for an object of the whole release.
+The labels of an object. Called with {root, component, extraLabels}. The component is "" for an object of the whole release. The optional
+extraLabels take precedence over commonLabels.
 They include the labels of PureLB's manifest (app, component) and of its chart.
 helm.sh/chart omits the version's build metadata. Flux puts the Git commit there, so every commit would replace all Pods.
 */}}
@@ -61,6 +62,72 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name (splitList "+" .Chart.Version | fir
 component: {{ . }}
 app.kubernetes.io/component: {{ . }}
 {{- end }}
+{{- include "purelb.checkLabels" (dict "field" "commonLabels" "labels" .root.Values.commonLabels) }}
+{{- with include "purelb.stringMap" (list .root.Values.commonLabels .extraLabels) }}
+{{ . }}
+{{- end }}
+{{- end }}
+
+{{/* Refuses the labels that the chart sets itself, by which workloads, monitors and the plugin find the Pods. Called with {field, labels}. */}}
+{{- define "purelb.checkLabels" -}}
+{{- range $key, $_ := .labels -}}
+{{- if regexMatch "^(app|component|helm[.]sh/chart|app[.]kubernetes[.]io/(name|instance|component|version|managed-by))$" $key -}}
+{{- fail (printf "%s: the chart sets the label %s itself: remove it from your values" $.field $key) -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/*
+Merges a list of label or annotation maps, with later maps taking precedence. Values become strings, because `--set key=false` gives a
+boolean. Empty if there are no entries.
+*/}}
+{{- define "purelb.stringMap" -}}
+{{- $merged := dict -}}
+{{- range . -}}
+{{- range $key, $value := . -}}
+{{- if not (kindIs "invalid" $value) }}{{ $_ := set $merged $key (kindIs "string" $value | ternary $value (toJson $value)) }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- with $merged }}{{ toYaml . }}{{ end -}}
+{{- end }}
+
+{{/*
+The labels and annotations of a Pod. Called with {root, component, workload, annotations}. The workload is the key of the Pod's values, whose
+podAnnotations take precedence over the optional annotations.
+*/}}
+{{- define "purelb.podMetadata" -}}
+{{- $values := get .root.Values .workload -}}
+{{- include "purelb.checkLabels" (dict "field" (printf "%s.podLabels" .workload) "labels" $values.podLabels) -}}
+labels:
+  {{- include "purelb.labels" (dict "root" .root "component" .component "extraLabels" $values.podLabels) | nindent 2 }}
+{{- with include "purelb.stringMap" (list .annotations $values.podAnnotations) }}
+annotations:
+  {{- . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/*
+The annotations by which a scraper finds a Pod, as YAML. Called with {root, port}. Pods that require a token have none: a job for annotated
+Pods covers every tenant's Pods, so it must not send a token.
+*/}}
+{{- define "purelb.scrapeAnnotations" -}}
+{{- if not .root.Values.Prometheus.auth.enabled -}}
+prometheus.io/scrape: "true"
+prometheus.io/port: {{ .port | quote }}
+{{- end -}}
+{{- end }}
+
+{{/* A Pod's priority, runtime class and affinity. Called with {root, workload, priorityClassName}, which is the default class. */}}
+{{- define "purelb.podScheduling" -}}
+{{- $values := get .root.Values .workload -}}
+priorityClassName: {{ $values.priorityClassName | default .root.Values.priorityClassName | default .priorityClassName }}
+{{- with $values.runtimeClassName }}
+runtimeClassName: {{ . | quote }}
+{{- end }}
+{{- with $values.affinity }}
+affinity:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{/*
@@ -78,12 +145,16 @@ app.kubernetes.io/component: {{ .component }}
 {{- end }}
 {{- end }}
 
-{{/* Name, namespace and labels of an object of a workload. Called with {root, component, name}. */}}
+{{/* The metadata of an object of a workload. Called with {root, component}, and optionally with name, extraLabels and annotations. */}}
 {{- define "purelb.metadata" -}}
 name: {{ .name | default .component }}
 namespace: {{ .root.Release.Namespace }}
 labels:
   {{- include "purelb.labels" . | nindent 2 }}
+{{- with include "purelb.stringMap" (list .annotations) }}
+annotations:
+  {{- . | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{/*
@@ -113,6 +184,9 @@ livenessProbe:
     {{- end }}
     path: /healthz
     port: 7936
+  {{- with .root.Values.probes.liveness }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 readinessProbe:
   httpGet:
     {{- with .host }}
@@ -120,13 +194,13 @@ readinessProbe:
     {{- end }}
     path: /readyz
     port: 7936
-  periodSeconds: 5
+  {{- toYaml .root.Values.probes.readiness | nindent 2 }}
 {{- end }}
 {{- end }}
 
 {{/*
-The variables that limit /metrics to users with the right to get it. The monitors' token lets them scrape a container that restarts while the
-API server is unreachable. It is optional, so that enabling a monitor replaces no Pod.
+The variables that limit /metrics to users with the right to get it. The programs accept the monitors' token until the API server denies it.
+Its Secret is optional, so that enabling a monitor replaces no Pod.
 */}}
 {{- define "purelb.metricsAuth" -}}
 {{- if .Values.Prometheus.auth.enabled -}}
@@ -242,8 +316,8 @@ helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end }}
 
 {{/*
-Part of the spec of a Pod that runs one command of the allocator's program, on the nodes that the allocator can run on.
-Called with {root, name, command}.
+Part of the spec of a Pod that runs one command of the allocator's program, on the nodes that the allocator can run on. It takes only the
+node affinity, because the allocator's anti-affinity could leave it no node. Called with {root, name, command}.
 */}}
 {{- define "purelb.errand" -}}
 {{- with .root.Values.imagePullSecrets -}}
@@ -252,6 +326,14 @@ imagePullSecrets:
 {{ end -}}
 nodeSelector:
   {{- mustMerge (dict "kubernetes.io/os" "linux") (.root.Values.allocator.nodeSelector | default dict) | toYaml | nindent 2 }}
+{{- with .root.Values.allocator.affinity.nodeAffinity }}
+affinity:
+  nodeAffinity:
+    {{- toYaml . | nindent 4 }}
+{{- end }}
+{{- with .root.Values.allocator.runtimeClassName }}
+runtimeClassName: {{ . | quote }}
+{{- end }}
 {{- with .root.Values.allocator.tolerations }}
 tolerations:
   {{- toYaml . | nindent 2 }}

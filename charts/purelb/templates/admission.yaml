@@ -5,7 +5,14 @@
 Policies of the API server (ValidatingAdmissionPolicy, KEP-3488) that limit what each account can write. The allocator and the agents
 ignore forged annotations and LBNodes without them, too. But RBAC cannot limit "create" to a name or an update to some fields: only the
 policies keep an allocator that was taken over from creating any Secret or changing any Service.
+
+A policy sees an object after the mutating webhooks, so it can't tell their labels and annotations from the allocator's. It accepts them,
+except for these keys, which publish or copy an object, lift a restriction, or hand the object to another program.
 */ -}}
+{{- $granting := list "external-dns[.]" "tailscale[.]com/" "(service[.]cilium[.]io/|io[.]cilium/)(global|shared)" -}}
+{{- $granting = concat $granting (list "service[.]kubernetes[.]io/(service-proxy-name|headless)" "service[.]beta[.]kubernetes[.]io/load-balancer-source") -}}
+{{- $granting = concat $granting (list "kubernetes[.]io/service-account" "replicator[.]" "reflector[.]" "meta[.]helm[.]sh/") -}}
+{{- $granting = append $granting "argocd[.]argoproj[.]io/(secret-type|tracking-id)" | join "|" | printf "'^(%s)'" -}}
 # Authors of Services cannot change the annotations in which the allocator reports what it did. Users who can write services/status can.
 # Removing such an annotation is allowed, as `kubectl replace` does: the allocator writes it again. A new Service may have them, because
 # every backup does. The allocator corrects them in its first write. purelb.io/last-addresses is only a preference, so authors may change it.
@@ -55,7 +62,7 @@ spec:
   validationActions: [{{ .Values.admissionPolicies.authors }}]
 ---
 # The allocator can change these parts of a Service: the status's load balancer and conditions, purelb.io annotations, and external IPAM
-# finalizers. Its role allows no spec change.
+# finalizers. Its role allows no spec change. A webhook may add labels, and add or change annotations.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -78,15 +85,23 @@ spec:
       expression: "has(oldObject.metadata.annotations) ? oldObject.metadata.annotations : {}"
     - name: after
       expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
+    - name: labelsBefore
+      expression: "has(oldObject.metadata.labels) ? oldObject.metadata.labels : {}"
+    - name: labelsAfter
+      expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
+    - name: granting
+      expression: >-
+        (variables.after.filter(key, !(key in variables.before && variables.before[key] == variables.after[key])) +
+        variables.labelsAfter.filter(key, !(key in variables.labelsBefore))).filter(key, key.matches({{ $granting }}))
     {{- include "purelb.changedFields" (dict "part" "spec") | nindent 4 }}
     {{- include "purelb.changedFields" (dict "part" "status" "but" (list "loadBalancer" "conditions")) | nindent 4 }}
   validations:
+    - expression: size(variables.granting) == 0
+      messageExpression: "'the allocator may not set ' + variables.granting.join(', ') + '. If a webhook adds it, set it on the Service itself'"
+    - expression: variables.before.all(key, key.startsWith('purelb.io/') || key in variables.after)
+      message: the allocator may remove annotations of purelb.io only
     - expression: >-
-        variables.after.all(key, key.startsWith('purelb.io/') || (key in variables.before && variables.before[key] == variables.after[key]))
-        && variables.before.all(key, key.startsWith('purelb.io/') || key in variables.after)
-      message: the allocator may change annotations of purelb.io only
-    - expression: >-
-        (has(object.metadata.labels) ? object.metadata.labels : {}) == (has(oldObject.metadata.labels) ? oldObject.metadata.labels : {}) &&
+        variables.labelsBefore.all(key, key in variables.labelsAfter && variables.labelsAfter[key] == variables.labelsBefore[key]) &&
         (has(object.metadata.ownerReferences) ? object.metadata.ownerReferences : []) ==
         (has(oldObject.metadata.ownerReferences) ? oldObject.metadata.ownerReferences : [])
       message: the allocator may not change labels or owners
@@ -177,10 +192,11 @@ spec:
     - expression: >-
         request.operation == 'CREATE' && object.metadata.name == 'purelb-memberlist' && object.type == 'Opaque' &&
         has(object.data) && size(object.data) == 1 && 'secretkey' in object.data &&
-        !has(object.metadata.labels) && !has(object.metadata.annotations) && !has(object.metadata.ownerReferences) &&
-        !has(object.metadata.finalizers)
+        !has(object.metadata.ownerReferences) && !has(object.metadata.finalizers) && object.metadata.?labels.?owner.orValue('') != 'helm' &&
+        [object.metadata.?labels.orValue({}), object.metadata.?annotations.orValue({})].all(keys,
+        !keys.exists(key, key.matches({{ $granting }})))
       reason: Forbidden
-      message: the allocator may create one Secret only, purelb-memberlist with the gossip key and without labels or annotations
+      message: the allocator may create one Secret only, purelb-memberlist with the gossip key and without labels or annotations that grant access
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -3,12 +3,12 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  {{- include "purelb.metadata" $allocator | nindent 2 }}
+  {{- include "purelb.metadata" (dict "root" . "component" "allocator" "annotations" .Values.allocator.serviceAccount.annotations) | nindent 2 }}
 ---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  {{- include "purelb.metadata" $allocator | nindent 2 }}
+  {{- include "purelb.metadata" (dict "root" . "component" "allocator" "annotations" .Values.allocator.annotations) | nindent 2 }}
 spec:
   # One replica is active, the others wait for its Lease.
   replicas: {{ .Values.allocator.replicas }}
@@ -21,21 +21,15 @@ spec:
       {{- include "purelb.selectorLabels" $allocator | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "purelb.labels" $allocator | nindent 8 }}
-      annotations:
-        prometheus.io/port: '7472'
-        prometheus.io/scrape: 'true'
-        {{- if .Values.Prometheus.auth.enabled }}
-        prometheus.io/scheme: https
-        {{- end }}
+      {{- $annotations := include "purelb.scrapeAnnotations" (dict "root" . "port" 7472) | fromYaml }}
+      {{- include "purelb.podMetadata" (dict "root" . "component" "allocator" "workload" "allocator" "annotations" $annotations) | nindent 6 }}
     spec:
       serviceAccountName: allocator
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      priorityClassName: {{ .Values.priorityClassName | default "system-cluster-critical" }}
+      {{- include "purelb.podScheduling" (dict "root" . "workload" "allocator" "priorityClassName" "system-cluster-critical") | nindent 6 }}
       nodeSelector:
         {{- mustMerge (dict "kubernetes.io/os" "linux") (.Values.allocator.nodeSelector | default dict) | toYaml | nindent 8 }}
       {{- with .Values.allocator.tolerations }}

@@ -4,12 +4,12 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  {{- include "purelb.metadata" $agent | nindent 2 }}
+  {{- include "purelb.metadata" (dict "root" . "component" "lbnodeagent" "annotations" .Values.lbnodeagent.serviceAccount.annotations) | nindent 2 }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  {{- include "purelb.metadata" $agent | nindent 2 }}
+  {{- include "purelb.metadata" (dict "root" . "component" "lbnodeagent" "annotations" .Values.lbnodeagent.annotations) | nindent 2 }}
 spec:
   updateStrategy:
     {{- toYaml .Values.lbnodeagent.updateStrategy | nindent 4 }}
@@ -18,25 +18,19 @@ spec:
       {{- include "purelb.selectorLabels" $agent | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "purelb.labels" $agent | nindent 8 }}
-      annotations:
-        prometheus.io/port: '{{ .Values.lbnodeagent.metricsPort }}'
-        prometheus.io/scrape: 'true'
-        {{- if .Values.Prometheus.auth.enabled }}
-        prometheus.io/scheme: https
-        {{- end }}
-        {{- if .Values.memberlistSecretKey }}
-        # Agents read the key from their environment, so a new key needs new Pods.
-        checksum/memberlist: {{ include (print $.Template.BasePath "/memberlist.yaml") . | sha256sum }}
-        {{- end }}
+      {{- $annotations := include "purelb.scrapeAnnotations" (dict "root" . "port" .Values.lbnodeagent.metricsPort) | fromYaml }}
+      {{- if .Values.memberlistSecretKey }}
+      {{- /* Agents read the key from their environment, so a new key needs new Pods. */}}
+      {{- $_ := set $annotations "checksum/memberlist" (include (print $.Template.BasePath "/memberlist.yaml") . | sha256sum) }}
+      {{- end }}
+      {{- include "purelb.podMetadata" (dict "root" . "component" "lbnodeagent" "workload" "lbnodeagent" "annotations" $annotations) | nindent 6 }}
     spec:
       serviceAccountName: lbnodeagent
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" }}
+      {{- include "purelb.podScheduling" (dict "root" . "workload" "lbnodeagent" "priorityClassName" "system-node-critical") | nindent 6 }}
       # Agents add addresses to the interfaces of the node.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet

@@ -119,10 +119,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  {{- include "purelb.metadata" $metrics | nindent 2 }}
-    {{- with .extraLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "purelb.metadata" (dict "root" $ "component" $component "name" $metrics.name "extraLabels" .extraLabels) | nindent 2 }}
 spec:
   endpoints:
     {{- $endpoints := include "purelb.monitorEndpoints" (dict "root" $ "endpoints" .endpoints) | fromYamlArray }}
@@ -145,13 +142,10 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  {{- include "purelb.metadata" (mustMerge (dict "name" $component) $metrics) | nindent 2 }}
-    {{- with .extraLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "purelb.metadata" (dict "root" $ "component" $component "extraLabels" .extraLabels) | nindent 2 }}
 spec:
   podMetricsEndpoints:
-    {{- include "purelb.monitorEndpoints" (dict "root" $) | nindent 4 }}
+    {{- include "purelb.monitorEndpoints" (dict "root" $ "endpoints" .endpoints) | nindent 4 }}
   selector:
     matchLabels:
       {{- include "purelb.selectorLabels" $metrics | nindent 6 }}
@@ -166,10 +160,7 @@ metadata:
   name: {{ $.Release.Name }}-{{ $component }}
   namespace: {{ .namespace | default $.Release.Namespace }}
   labels:
-    {{- include "purelb.labels" $metrics | nindent 4 }}
-    {{- with .extraLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- include "purelb.labels" (dict "root" $ "component" $component "extraLabels" .extraLabels) | nindent 4 }}
 spec:
   {{- if .rules }}
   groups:
@@ -195,10 +186,7 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "purelb.metadata" (dict "root" $ "component" "" "name" "purelb-dashboard") | nindent 2 }}
-    {{- with .extraLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "purelb.metadata" (dict "root" $ "component" "" "name" "purelb-dashboard" "extraLabels" .extraLabels) | nindent 2 }}
 data:
   purelb.json: |
     {{- $.Files.Get "files/dashboard.json" | nindent 4 }}

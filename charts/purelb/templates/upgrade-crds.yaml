@@ -55,8 +55,7 @@ spec:
   backoffLimit: 3
   template:
     metadata:
-      labels:
-        {{- include "purelb.labels" $hook | nindent 8 }}
+      {{- include "purelb.podMetadata" (dict "root" . "component" "crds" "workload" "allocator") | nindent 6 }}
     spec:
       restartPolicy: Never
       serviceAccountName: purelb-crds

@@ -9,9 +9,9 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 
+use super::addresses::reserved::{NodeAddresses, ServiceSpecAddresses};
 use crate::allocation::foreign_request::read_claim;
 use crate::allocation::ledger::Ledger;
-use crate::allocation::reserved::{NodeAddresses, ServiceSpecAddresses};
 use crate::lists::parse_valid;
 
 /// Parses the CIDRs in a `ServiceCIDR` object, skipping invalid entries.

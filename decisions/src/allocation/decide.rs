@@ -8,6 +8,7 @@
 mod former;
 mod namespace_limit;
 pub mod offered;
+mod recreated;
 mod renumber;
 mod sharing;
 
@@ -17,7 +18,7 @@ use crds::servicegroup::{Announce, Group};
 use crds::{Family, ServiceKey};
 
 pub use self::former::MissingFormer;
-use crate::allocation::group_selection::{GroupCandidates, SelectionRule};
+use super::groups::selection::{GroupCandidates, SelectionRule};
 use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts::{self, RedactedServices};
 use crate::allocation::refusal::{AmbiguousDefaultGroup, Refusal};
@@ -235,6 +236,10 @@ fn candidate_group<'a>(
             return Err(Refusal::Rejected { group, reason });
         }
         let existing = ledger.group_names().map(ToOwned::to_owned).collect();
+        if rule == Some(SelectionRule::Default) && ledger.namespace_rules().serves_only_others(namespace) {
+            let namespace = namespace.to_string();
+            return Err(Refusal::NamespaceUnserved { namespace, existing });
+        }
         return Err(Refusal::UnknownGroup { group, existing });
     };
 
@@ -287,7 +292,14 @@ impl<'a> AllocationContext<'a> {
                     let candidates = groups.into_iter().map(|(name, rule)| candidate(name, Some(rule), None));
                     (ctx.candidates, ctx.ambiguity) = (candidates.collect(), ambiguity);
                     // If there are other candidates, it isn't an error that the `default` group doesn't exist.
-                    if matches!(ctx.candidates.as_slice(), [_, .., Err(Refusal::UnknownGroup { .. })]) {
+                    if matches!(
+                        ctx.candidates.as_slice(),
+                        [
+                            _,
+                            ..,
+                            Err(Refusal::UnknownGroup { .. } | Refusal::NamespaceUnserved { .. })
+                        ]
+                    ) {
                         ctx.candidates.pop();
                     }
                 }
@@ -583,9 +595,14 @@ impl<'a> AllocationContext<'a> {
                 .any(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
         };
         let mut candidates: Vec<_> = self.candidates.iter().collect();
-        candidates.sort_by_key(|candidate| {
+        candidates.sort_by_cached_key(|candidate| {
             let candidate = candidate.as_ref();
-            (!candidate.is_ok_and(has_former), !candidate.is_ok_and(was_used))
+            let returns = candidate.is_ok_and(|candidate| self.returns_to_group(candidate, family));
+            (
+                !candidate.is_ok_and(has_former),
+                !candidate.is_ok_and(was_used),
+                !returns,
+            )
         });
 
         let mut refusals: Vec<Refusal> = Vec::new();
@@ -667,6 +684,9 @@ impl<'a> AllocationContext<'a> {
         if let Some(ip) = self.address_to_share(candidate, family) {
             return self.take_shared_address(ip);
         }
+        if let Some(ip) = self.resting_in_group(candidate, family) {
+            return Ok(vec![ip]);
+        }
 
         if candidate.group.is_external() {
             self.check_room(candidate.name, family, None, &[])?;
@@ -707,7 +727,9 @@ impl<'a> AllocationContext<'a> {
             let before = taken.len();
             taken.extend(held.iter().copied().filter(|ip| pool.range.contains(*ip)));
             if taken.len() == before {
-                match self.available_former(|ip| pool.range.contains(ip)).or(free) {
+                let is_in_pool = |ip| pool.range.contains(ip);
+                let former = self.available_former(is_in_pool);
+                match former.or_else(|| self.available_resting(is_in_pool)).or(free) {
                     Some(ip) => match self.check_limit(candidate.name, ip, &[&held[..], &taken].concat()) {
                         Ok(()) => taken.push(ip),
                         Err(refusal) => over_limit = Some(refusal),

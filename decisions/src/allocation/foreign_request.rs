@@ -12,14 +12,13 @@ use std::net::IpAddr;
 
 use crds::annotations::{self, ADDRESSES, ALLOW_SHARED_IP, ALLOW_SHARED_IP_NAMESPACES, LAST_ADDRESSES, SERVICE_GROUP};
 use crds::prefix::host_part;
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::service::{annotation, ingress_entries};
 use crds::servicegroup::Group;
 use crds::{Classes, Family, ServiceKey};
 use k8s_openapi::api::core::v1::Service;
 
-use self::edits::RequestRecord;
-use crate::allocation::claim::AddressClaim;
+use super::addresses::claim::AddressClaim;
 use crate::allocation::decide::decide_addresses;
 use crate::allocation::ledger::{HolderConflict, Ledger};
 use crate::allocation::refusal::Refusal;
@@ -149,14 +148,18 @@ impl<'a> ForeignRequest<'a> {
     /// Whether the allocator didn't assign the addresses in the Service's status. The load balancer that did may have
     /// shared them by its own key, so that key counts even if the allocator would otherwise ignore it.
     fn is_assigned_by_other(&self) -> bool {
-        ingress_entries(self.service).next().is_some() && Granted::read(self.service).is_none()
+        ingress_entries(self.service).next().is_some() && ServiceRecord::read(self.service).granted().is_none()
     }
 
     /// Whether the Service has a MetalLB or Cilium sharing key that is in effect. The key takes effect together with a
     /// static IP, and then stays in effect without it. The IP isn't validated, so that a typo or a group change can't
     /// split up Services that share an address.
     pub(crate) fn has_sharing_key(&self) -> bool {
-        let was_in_effect = || RequestRecord::read(self.service).is_some_and(|record| record.sharing);
+        let was_in_effect = || {
+            ServiceRecord::read(self.service)
+                .foreign_request()
+                .is_some_and(|record| record.sharing)
+        };
         self.sharing_key.is_some() && (self.has_static_ip() || was_in_effect())
     }
 
@@ -234,7 +237,7 @@ impl<'a> ForeignRequest<'a> {
         // Fall back to the Service's status, because the kubectl plugin's ledger doesn't contain addresses from
         // external providers.
         let recorded = || {
-            let mut addresses = Granted::read(self.service)?.addresses.into_iter();
+            let mut addresses = ServiceRecord::read(self.service).granted()?.addresses.into_iter();
             addresses.find(|(recorded, _)| *recorded == ip)?.1
         };
         self.ledger.source_group(ip).map(ToOwned::to_owned).or_else(recorded)

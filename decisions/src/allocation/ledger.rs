@@ -8,6 +8,14 @@
 //! who else may use the address. *Sharing partners* are Services that have the same sharing key and allow each other's
 //! namespaces. A *former* address is one that a Service had before it was restored from a backup.
 
+pub mod first_checks;
+pub mod ipam_offers;
+pub mod namespace_usage;
+pub mod pool_allocator;
+pub mod pool_usage;
+pub mod resting;
+pub mod unmet_requests;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -21,24 +29,24 @@ use crds::{Family, Pool, ServiceKey};
 use ipnet::Ipv6Net;
 use k8s_openapi::jiff::Timestamp;
 
+pub use super::addresses::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
+use super::addresses::claim::{AddressHolder, HolderList, SharingObstacle};
+use super::addresses::foreign_hosts::{ForeignHost, QuarantineLimit, QuarantineTable};
+use super::addresses::ipam_query;
+use super::addresses::reserved::{ReservedAddresses, ReservedReason, ServiceSpecAddresses};
+use super::groups::namespace_bindings::NamespaceBindings;
+use super::groups::selection::NamespaceRules;
+use super::ledger::first_checks::FirstChecks;
+use super::ledger::ipam_offers::IpamOffers;
+use super::ledger::namespace_usage::{CountedAddresses, NamespaceUsage};
+use super::ledger::pool_allocator::{PoolAllocator, SearchOrder, is_special_address};
+use super::ledger::pool_usage::PoolUsage;
+use super::ledger::resting::{LastHolder, ReleaseCause, RestingAddresses};
+use super::ledger::unmet_requests::{UnmetRequest, UnmetRequests};
 use crate::Uptime;
-pub use crate::allocation::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
-use crate::allocation::claim::{AddressHolder, HolderList, SharingObstacle};
-use crate::allocation::first_checks::FirstChecks;
-use crate::allocation::foreign_hosts::{ForeignHost, QuarantineLimit, QuarantineTable};
-use crate::allocation::group_selection::NamespaceRules;
-use crate::allocation::ipam_offers::IpamOffers;
-use crate::allocation::ipam_query;
 use crate::allocation::message_parts::RedactedServices;
-use crate::allocation::namespace_bindings::NamespaceBindings;
-use crate::allocation::namespace_usage::{CountedAddresses, NamespaceUsage};
-use crate::allocation::pool_allocator::{PoolAllocator, SearchOrder, is_special_address};
-use crate::allocation::pool_usage::PoolUsage;
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::AddressRequest;
-use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceSpecAddresses};
-use crate::allocation::resting::RestingAddresses;
-use crate::allocation::unmet_requests::{UnmetRequest, UnmetRequests};
 
 /// The maximum number of addresses to visit when checking for a deadlock. A limit is needed because users can create
 /// arbitrarily long chains of Services that wait for each other's addresses.
@@ -177,6 +185,15 @@ impl Ledger {
     /// Whether the Service had `ip` from another load balancer until recently.
     pub(crate) fn is_handed_over(&self, service: &ServiceKey, ip: IpAddr) -> bool {
         self.resting.is_handed_over(service, ip)
+    }
+
+    /// The addresses that a deleted Service with this name had, as long as they rest.
+    pub(crate) fn resting_addresses_of(&self, service: &ServiceKey) -> impl Iterator<Item = IpAddr> {
+        self.resting.left_by(service)
+    }
+
+    pub(crate) fn is_resting(&self, ip: IpAddr) -> bool {
+        self.resting.is_resting(ip)
     }
 
     /// The group that `service` has or would get `ip` from.
@@ -450,6 +467,11 @@ impl Ledger {
             outgoing: Vec::new(),
         });
 
+        // A deleted Service's request is withdrawn before its addresses are released.
+        if let Some(request) = request {
+            self.resting.set_static_ips(service, &request.pinned);
+        }
+
         let held = self.addresses_of(service);
         let is_missing = |wanted: &IpAddr| !held.iter().any(|ip| ip == wanted || host_part(*ip) == *wanted);
         unmet.pinned.retain(is_missing);
@@ -617,11 +639,12 @@ impl Ledger {
         pools.map(move |(pool, space)| (pool, self.first_free_address(group, &[(pool, space)], order, namespace)))
     }
 
-    /// Returns the first free address in `pools` that no other Service is waiting for, and that isn't resting after
-    /// another namespace has freed it. If there is none, falls back to these, in order:
+    /// Returns the first free address in `pools` that no other Service is waiting for, and that isn't resting. An
+    /// address that a Service in `namespace` has moved away from doesn't count as resting. If there is none, falls back
+    /// to these, in order:
     ///
     /// 1. an address that is only wanted by Services whose namespace can't have it,
-    /// 2. a resting address,
+    /// 2. a resting address, preferably from a deleted Service in `namespace`,
     /// 3. an address that another Service had before a restore,
     /// 4. another Service's requested static IP.
     ///
@@ -640,32 +663,36 @@ impl Ledger {
             let mut services = unmet.services_wanting(ip);
             services.all(|service| !self.has_room(&service.namespace, group, Family::of(ip)))
         };
-        let rested = |accepts: &dyn Fn(&Pool, IpAddr) -> bool| {
+        let rested = |cause, accepts: &dyn Fn(&Pool, IpAddr) -> bool| {
             pools.iter().find_map(|(pool, space)| {
-                self.first_rested_address((pool, space), order, namespace, |ip| accepts(pool, ip))
+                self.first_rested_address((pool, space), order, (namespace, cause), |ip| accepts(pool, ip))
             })
         };
         let is_avoided = |pool: &Pool, ip| order == SearchOrder::HighestFirst && is_special_address(ip, pool.subnet);
 
         let free = || pools.iter().flat_map(|(_, space)| space.free_addresses(order));
-        rested(&|pool, ip| is_unwanted(ip) && !is_avoided(pool, ip))
-            .or_else(|| rested(&|_, ip| is_unwanted(ip)))
-            .or_else(|| rested(&|_, ip| is_wanted_in_vain(ip)))
-            .or_else(|| free().find(|ip| is_unwanted(*ip)))
-            .or_else(|| free().find(|ip| !unmet.is_pinned(*ip)))
-            .or_else(|| free().next())
+        rested(ReleaseCause::Moved, &|pool, ip| {
+            is_unwanted(ip) && !is_avoided(pool, ip)
+        })
+        .or_else(|| rested(ReleaseCause::Moved, &|_, ip| is_unwanted(ip)))
+        .or_else(|| rested(ReleaseCause::Moved, &|_, ip| is_wanted_in_vain(ip)))
+        .or_else(|| rested(ReleaseCause::Deleted, &|_, ip| is_wanted_in_vain(ip)))
+        .or_else(|| free().find(|ip| is_unwanted(*ip)))
+        .or_else(|| free().find(|ip| !unmet.is_pinned(*ip)))
+        .or_else(|| free().next())
     }
 
-    /// The first free address in a pool that `accepts` allows, and that isn't resting or was freed by `namespace`.
+    /// The first free address in a pool that `accepts` allows, and that isn't resting or was freed by `namespace` for
+    /// `cause`.
     fn first_rested_address(
         &self,
         (pool, space): (&Pool, &PoolAllocator),
         order: SearchOrder,
-        namespace: &str,
+        (namespace, cause): (&str, ReleaseCause),
         accepts: impl Fn(IpAddr) -> bool,
     ) -> Option<IpAddr> {
         let rested = space.rested_addresses(order).find(|ip| accepts(*ip));
-        let own = self.resting.freed_by(namespace, address_bounds(&pool.range));
+        let own = self.resting.freed_by(namespace, cause, address_bounds(&pool.range));
         let mut own = own.filter(|ip| space.is_free(*ip) && accepts(*ip));
         match order {
             SearchOrder::LowestFirst => own.next().into_iter().chain(rested).min(),
@@ -1021,11 +1048,21 @@ impl Ledger {
     /// Returns whether pending Services should be retried. That is the case if an address was freed, if the Service's
     /// ports or sharing settings changed, or if a Service with a sharing key got a new address.
     pub fn hold_addresses(&mut self, service: &ServiceKey, addresses: &[IpAddr], claim: &AddressClaim) -> bool {
+        let is_deleted = addresses.is_empty() && !self.is_served_by_another(service);
         let before = self.by_service.remove(service).unwrap_or_default();
+        let mut cause = ReleaseCause::Moved;
+        if is_deleted && !before.is_empty() {
+            cause = ReleaseCause::Deleted;
+            self.resting.record_deletion(service, &before, self.sequence);
+        }
+        if addresses.is_empty() {
+            self.resting.set_static_ips(service, &[]);
+        }
+
         let mut made_room = false;
         for ip in before.iter().filter(|ip| !addresses.contains(ip)) {
             made_room = true;
-            self.remove_holder(*ip, service);
+            self.remove_holder(*ip, service, cause);
         }
 
         for &ip in addresses {
@@ -1145,16 +1182,22 @@ impl Ledger {
         self.hold_addresses(service, &[], &AddressClaim::default())
     }
 
-    fn remove_holder(&mut self, ip: IpAddr, service: &ServiceKey) {
+    fn remove_holder(&mut self, ip: IpAddr, service: &ServiceKey, cause: ReleaseCause) {
         let Some(holders) = self.holders.get_mut(&ip) else {
             return;
         };
+        let held_since = holders.get(service).map_or(0, |holder| holder.sequence);
         let claim = holders.remove(service);
         if holders.is_empty() {
             self.holders.remove(&ip);
             self.first_checks.forget(ip);
             self.foreign_hosts.forget_former(ip);
-            self.resting.start_rest(ip, &service.namespace);
+            let holder = LastHolder {
+                namespace: service.namespace.clone(),
+                cause,
+                held_since,
+            };
+            self.resting.start_rest(ip, holder);
             self.update_usage(ip);
         }
 

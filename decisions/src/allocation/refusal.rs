@@ -5,13 +5,12 @@
 
 use std::net::IpAddr;
 
-use crds::annotations::FOREIGN_KEYS;
 use crds::event::truncate;
 use crds::{Family, ServiceKey};
 
-use crate::allocation::claim::ServicePort;
-use crate::allocation::foreign_hosts::ForeignHost;
-use crate::allocation::ipam_query::IpamError;
+use super::addresses::claim::ServicePort;
+use super::addresses::foreign_hosts::ForeignHost;
+use super::addresses::ipam_query::IpamError;
 use crate::allocation::message_parts::{RedactedServices, join_limited};
 
 /// A reason why a Service gets no address. The message names the object concerned, and suggests a fix if there is one.
@@ -24,6 +23,13 @@ pub enum Refusal {
         /// The names of all valid groups.
         existing: Vec<String>,
     },
+    /// The Service names no group, the `default` group doesn't exist, and other groups are for other namespaces.
+    #[error(
+        "no ServiceGroup lists or selects namespace \"{namespace}\", and none is named \"default\"; give the namespace \
+         the labels that a group selects, or add it to a group's namespaces. Existing groups: {}",
+        join_limited(existing, ", ")
+    )]
+    NamespaceUnserved { namespace: String, existing: Vec<String> },
     /// The requested group exists, but is invalid.
     #[error("no usable pool: ServiceGroup \"{group}\" assigns no addresses: {reason}")]
     Rejected { group: String, reason: String },
@@ -277,14 +283,13 @@ pub enum Refusal {
         ranges: Vec<String>,
     },
     /// A refusal of what MetalLB's or Cilium's annotation `key` requests.
-    #[error("{refusal} (requested by {key})")]
+    #[error("{refusal}{}", requested_suffix(key))]
     Requested { key: &'static str, refusal: Box<Self> },
 }
 
-/// The annotation that the message of a [`Refusal::Requested`] names. `None` for any other message.
-pub fn requesting_annotation(message: &str) -> Option<&'static str> {
-    let (_, named) = message.strip_suffix(')')?.rsplit_once(" (requested by ")?;
-    FOREIGN_KEYS.iter().map(|(key, ..)| *key).find(|key| *key == named)
+/// The message suffix for [`Refusal::Requested`].
+pub(crate) fn requested_suffix(key: &str) -> String {
+    format!(" (requested by {key})")
 }
 
 /// The message prefix for [`Refusal::Exhausted`].
@@ -407,7 +412,7 @@ impl Refusal {
     /// The `reason` for the Service's `Allocated` condition.
     pub fn condition_reason(&self) -> &'static str {
         match self {
-            Self::UnknownGroup { .. } => "UnknownPool",
+            Self::UnknownGroup { .. } | Self::NamespaceUnserved { .. } => "UnknownPool",
             Self::Rejected { .. } | Self::Disabled(_) | Self::NoPrefix(_) | Self::NotSelected(_) => "NoUsablePool",
             Self::AllGroupsFailed { refusals, .. } => {
                 Self::most_relevant(refusals).map_or("NoUsablePool", Self::condition_reason)
@@ -453,6 +458,9 @@ impl Refusal {
     pub fn message_prefix(&self) -> String {
         match self.cause() {
             Self::UnknownGroup { group, .. } => format!("unknown pool \"{group}\""),
+            Self::NamespaceUnserved { namespace, .. } => {
+                format!("no ServiceGroup lists or selects namespace \"{namespace}\"")
+            }
             Self::Exhausted {
                 group,
                 service,
@@ -534,7 +542,7 @@ impl Refusal {
     /// The value of the `reason` label in the `purelb_address_pool_allocation_rejected_total` metric.
     pub fn metric_label(&self) -> &'static str {
         match self.cause() {
-            Self::UnknownGroup { .. } => "unknown_pool",
+            Self::UnknownGroup { .. } | Self::NamespaceUnserved { .. } => "unknown_pool",
             Self::Exhausted { .. }
             | Self::RangesFull { .. }
             | Self::Provider {

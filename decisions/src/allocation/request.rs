@@ -1,18 +1,20 @@
 //! Parses a Service into an address request, or into the reason why its request is invalid.
 
+pub mod last_addresses;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::event::{Notice, Reason};
-use crds::record::{Announced, FOREIGN_OWNER};
+use crds::record::{FOREIGN_OWNER, ServiceRecord};
 use crds::service::{annotation, is_load_balancer, is_traffic_local};
 use crds::slim_service::MAX_PORTS;
 use crds::{Classes, Family, ServiceKey, annotations, class};
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use smol_str::SmolStr;
 
-use crate::allocation::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
-use crate::allocation::last_addresses::former_addresses;
+use super::addresses::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
+use super::request::last_addresses::former_addresses;
 use crate::allocation::refusal::Refusal;
 use crate::lists::{parse_valid, unique};
 
@@ -60,10 +62,18 @@ impl AddressRequest {
     pub(crate) fn name_source(&self, refusal: Refusal) -> Refusal {
         let source = match refusal {
             Refusal::Awaited { .. } | Refusal::MultiPoolBalanced(_) | Refusal::MultiPoolShared => None,
-            _ if refusal.group().is_some() && !self.groups.is_empty() => self.group_source,
-            _ => self.pin_source.and_then(annotations::compatible_key),
+            _ => self.foreign_source(refusal.group().is_some()),
         };
         refusal.requested_by(source)
+    }
+
+    /// The MetalLB or Cilium annotation that is responsible for a refusal, if any.
+    pub fn foreign_source(&self, is_refused_by_group: bool) -> Option<&'static str> {
+        if is_refused_by_group && !self.groups.is_empty() {
+            self.group_source
+        } else {
+            self.pin_source.and_then(annotations::compatible_key)
+        }
     }
 
     /// Whether the Service accepts addresses in this IP family.
@@ -270,7 +280,7 @@ pub(crate) fn has_too_many_ports(service: &Service) -> bool {
 /// all nodes serve that VIP.
 fn endpoint_policy(service: &Service) -> EndpointPolicy {
     let is_node = |(node, _): &(String, String)| node != FOREIGN_OWNER;
-    if !is_traffic_local(service) || Announced::owners(service).values().any(is_node) {
+    if !is_traffic_local(service) || ServiceRecord::read(service).owners().values().any(is_node) {
         return EndpointPolicy::Cluster;
     }
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.clone());

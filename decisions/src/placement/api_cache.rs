@@ -10,19 +10,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::excess_ports::ExcessPorts;
-use crds::record::{self, Granted, NodeSelectors};
-use crds::restrictions::Restrictions;
+use crds::record::ServiceRecord;
 use crds::service::{annotation, has_foreign_class, ingress, is_load_balancer, is_traffic_local};
 use crds::servicegroup::Group;
 use crds::store::{Store, StoreChange, StoredObject};
-use crds::{Announce, LBNodeAgent, ServiceGroup, ServiceKey, annotations, class, conflict, source_ranges};
+use crds::{Announce, LBNodeAgent, ServiceGroup, ServiceKey, annotations, class, source_ranges};
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use kube::runtime::watcher;
 use kube::{Resource, ResourceExt};
 use smol_str::SmolStr;
 
 use self::node::{CachedNode, SlimNode};
-use crate::allocation::group_validation::{GroupValidity, validate_groups};
+use crate::allocation::groups::validation::{GroupValidity, validate_groups};
 use crate::endpoint_slice::{
     CachedSlice, NamedPort, NodeNameHash, SliceEndpoints, SlimEndpointSlice, is_api_server_slice, protocol_number,
 };
@@ -237,10 +236,19 @@ impl ApiCache {
     }
 
     /// The first few addresses in each Node's status. The limit stops a compromised kubelet from reserving a whole
-    /// pool.
+    /// pool. VIPs don't displace a Node's own addresses.
     pub fn listed_node_addresses(&self) -> impl Iterator<Item = (&str, IpAddr)> {
-        self.nodes()
-            .flat_map(|(name, node)| node.addresses().take(MAX_RESERVED_PER_NODE).map(move |ip| (name, ip)))
+        self.nodes().flat_map(|(name, node)| {
+            let own = self.addresses_without_vips(node).take(MAX_RESERVED_PER_NODE);
+            let first = node.addresses().take(MAX_RESERVED_PER_NODE);
+            let vips = first.filter(|ip| self.managed.has_vip(*ip));
+            own.chain(vips).map(move |ip| (name, ip))
+        })
+    }
+
+    /// The addresses in a Node's status, without the VIPs that some cloud providers copy there from the machine.
+    pub fn addresses_without_vips(&self, node: &CachedNode) -> impl Iterator<Item = IpAddr> {
+        node.addresses().filter(|ip| !self.managed.has_vip(*ip))
     }
 
     /// The API servers' addresses. An address is left out if it is also an announced VIP, as happens when a Service
@@ -645,17 +653,18 @@ impl ApiCache {
 fn pending_adoption(service: &Service) -> PendingAdoption {
     let ingress = ingress(service);
     let is_marked = annotation(service, annotations::ALLOCATED_BY) == Some(annotations::BRAND);
+    let record = ServiceRecord::read(service);
     let is_decided = !is_load_balancer(service)
         || has_foreign_class(service)
         || ingress.is_empty()
-        || record::condition(service, record::GRANTED).is_some();
+        || record.granted_since().is_some();
 
     if is_decided || !is_marked {
         return PendingAdoption::No;
     }
 
-    match record::condition(service, record::ALLOCATED) {
-        Some(allocated) if allocated.status == "False" => PendingAdoption::No,
+    match record.allocated() {
+        Some(_) if record.refused_since().is_some() => PendingAdoption::No,
         Some(_) => PendingAdoption::Yes,
         None => PendingAdoption::IfInPool(ingress.into()),
     }
@@ -667,7 +676,8 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
         return None;
     }
     let spec = service.spec.as_ref()?;
-    let granted = Granted::read(service)?;
+    let record = ServiceRecord::read(service);
+    let granted = record.granted()?;
 
     // If another controller has overwritten the ingress list, that controller announces its own addresses, so drop the
     // VIPs that are no longer listed. If the list is empty, keep all VIPs, because the allocator will restore it.
@@ -675,7 +685,7 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
     let mut vips: Vec<IpAddr> = granted.addresses.iter().map(|(ip, _)| *ip).collect();
     vips.retain(|ip| ingress_ips.is_empty() || ingress_ips.contains(ip));
 
-    let owners = record::Announced::owners(service).into_iter();
+    let owners = record.owners().into_iter();
     let affinity = annotation(service, annotations::NODE_AFFINITY);
     (!vips.is_empty()).then(|| ManagedService {
         vips: vips.into(),
@@ -684,14 +694,15 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
         is_traffic_local: is_traffic_local(service),
         prefers_endpoint_nodes: affinity == Some("service-endpoints"),
         preferred_labels: affinity.map(annotations::node_labels).unwrap_or_default().into(),
-        node_selectors: NodeSelectors::read(service).by_address(&granted).into(),
-        recorded: plan::RecordedRestrictions::from_record(&Restrictions::read(service)),
+        node_selectors: record.node_selectors().by_address(&granted).into(),
+        recorded: plan::RecordedRestrictions::from_record(&record.restrictions()),
         needs_endpoints: annotation(service, annotations::ANNOUNCE_WITHOUT_ENDPOINTS) == Some("false"),
         cluster_ips: parse_valid(spec.cluster_ips.iter().flatten()).collect(),
         owners: owners.map(|(ip, (node, _))| (ip, node.into())).collect(),
-        has_conflict: !conflict::read(service).is_empty(),
+        has_conflict: !record.conflicts().is_empty(),
         ports: parse_ports(service),
         excess_ports: ExcessPorts::read(service),
+        source_ranges: source_ranges::SourceRanges::read(service).map(Box::new),
         closed_family: source_ranges::closed_family(service),
         is_sticky: spec.session_affinity.as_deref() == Some("ClientIP"),
         has_other_proxy: service.labels().contains_key(PROXY_NAME_LABEL),

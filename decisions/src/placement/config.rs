@@ -1,10 +1,11 @@
 //! Selects the LBNodeAgent that applies to this node, and parses it into the node's configuration.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::LBNodeAgent;
-use crds::lbnodeagent::{AddressOptions, LocalConfig};
+use crds::lbnodeagent::{AddressOptions, DUMMY_INTERFACE, LINK_NAME_ADVICE, LocalConfig, is_valid_link_name};
 use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 use regex::Regex;
@@ -221,6 +222,35 @@ impl NodeConfig {
             local_addresses: AddressSettings::from_options(options.local_interface.as_ref()),
             routed_addresses: AddressSettings::from_options(options.dummy_interface.as_ref()),
         })
+    }
+
+    /// Switches to the default dummy interface if the configured one is invalid, or is needed for local VIPs. Returns
+    /// what is wrong with it.
+    pub fn replace_unusable_dummy(&mut self, kernel: &KernelSnapshot, node_ips: &[IpAddr]) -> Option<String> {
+        let name = &self.dummy_interface;
+        let is_local_link = |link| self.is_local_link(link, kernel, node_ips);
+        let problem = if !is_valid_link_name(name) {
+            format!("dummyInterface {name:?} is not a valid interface name: {LINK_NAME_ADVICE}")
+        } else if name != DUMMY_INTERFACE && kernel.link_by_name(name).is_some_and(is_local_link) {
+            format!("dummyInterface {name:?} is one of the node's own interfaces: choose a name that isn't in use")
+        } else {
+            return None;
+        };
+
+        DUMMY_INTERFACE.clone_into(&mut self.dummy_interface);
+        Some(problem)
+    }
+
+    /// Whether a link can carry local VIPs, and is either an uplink or selected for them.
+    fn is_local_link(&self, link: &Link, kernel: &KernelSnapshot, node_ips: &[IpAddr]) -> bool {
+        let is_matched = matches!(&self.local_interfaces, InterfaceSelector::Matching(it) if it.is_match(&link.name));
+        let is_selected = is_matched || self.extra_interfaces.contains(&link.name);
+        let has_default_route = kernel.default_routes.iter().any(|route| route.link == link.index);
+        let mut own_addresses = kernel.addresses_on(link.index).filter(|address| !address.is_managed);
+        let has_node_ip = own_addresses.any(|address| node_ips.contains(&address.ip));
+
+        let uses_arp = !link.is_noarp && !link.is_loopback && link.kind != "dummy";
+        uses_arp && (is_selected || has_default_route || has_node_ip)
     }
 
     /// Whether an interface is reserved for routed VIPs.

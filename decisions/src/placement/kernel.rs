@@ -9,6 +9,6 @@ pub use diff::{AddressChange, AddressLifetime, VipAddress, diff_addresses, next_
 pub use kernel_vips::KernelVips;
 pub use pod_links::{LinkSelection, PodLinkFilter};
 pub use snapshot::{
-    ADDRESS_METRIC, ADDRESS_PROTOCOL, API_ADDRESS_METRIC, API_ADDRESS_PROTOCOL, DefaultRoute, IPVS_INTERFACE,
-    KernelAddress, KernelSnapshot, Link,
+    ADDRESS_METRIC, ADDRESS_PROTOCOL, CONTROL_PLANE_VIP_METRIC, CONTROL_PLANE_VIP_PROTOCOL, DefaultRoute,
+    IPVS_INTERFACE, KernelAddress, KernelSnapshot, Link,
 };

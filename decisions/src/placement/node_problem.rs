@@ -2,8 +2,6 @@
 
 use std::fmt::Display;
 
-use crds::legacy_text::{CILIUM_MARKER, KUBE_PROXY_MARKER};
-
 use crate::allocation::message_parts::join_limited;
 
 /// Joins the first few items with commas, or returns the word `none` if there are no items.
@@ -37,8 +35,8 @@ impl KubeProxyFault {
     /// Describes the fault, its consequence and the fix.
     pub fn message(self, proxy: ServiceProxy, node: &str, port: u16) -> String {
         let subject = match proxy {
-            ServiceProxy::KubeProxy => KUBE_PROXY_MARKER,
-            ServiceProxy::Cilium => CILIUM_MARKER,
+            ServiceProxy::KubeProxy => "kube-proxy of this node",
+            ServiceProxy::Cilium => "Cilium of this node",
         };
         let symptom = match self {
             Self::StoppedAnswering => format!("no longer answers on port {port}"),

@@ -3,9 +3,12 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use crate::placement::neighbor::Mac;
 
+/// The normal time between heartbeats. A node requests a longer interval if it has many targets or is short of CPU.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// The value of [`ProbeTarget::link`] if the peer shares no subnet with this node.
 pub const OFF_LINK_INDEX: u32 = 0;
 

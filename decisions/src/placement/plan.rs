@@ -12,7 +12,7 @@
 
 mod candidate;
 mod decision;
-mod forwarding_mode;
+mod dsr_mode;
 mod group_index;
 mod group_links;
 mod interfaces;
@@ -32,12 +32,8 @@ mod vip_policy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-pub use crate::interface_pattern::is_plain_name;
-pub use crate::netmask_votes::NetmaskVotes;
 pub use candidate::{CandidateNode, DepartureAge, MemberState};
 use crds::{Announce, Family, Pool};
-use forwarding_mode::{ClusterForwardingState, ForwardingByVip};
-pub use forwarding_mode::{ForwardingMode, connections_can_follow};
 pub use group_index::{GroupIndex, NodeRanking};
 pub use group_links::GroupLinkSelector;
 use interfaces::LocalSubnets;
@@ -58,6 +54,10 @@ pub use uplink_history::UplinkHistory;
 pub use vip_policy::VipPolicy;
 use vip_policy::skips_dad;
 
+use self::dsr_mode::{ClusterDsrState, DsrByVip};
+pub use self::dsr_mode::{DsrMode, connections_can_follow};
+pub use crate::interface_pattern::is_plain_name;
+pub use crate::netmask_votes::NetmaskVotes;
 use crate::placement::config::NodeConfig;
 use crate::placement::conflict::ConflictDetector;
 use crate::placement::election::ElectionCache;
@@ -98,6 +98,9 @@ pub struct PlanInput<'a> {
     /// Addresses that must not be announced because the cluster uses them for something else. They are learned from the
     /// API server and from gossip.
     pub reserved: &'a BTreeMap<IpAddr, ReservedBy>,
+    /// Whether this node must wait before it takes VIPs from another load balancer, because it can't ask all peers about
+    /// open connections yet.
+    pub delays_handovers: bool,
 }
 
 impl PlanInput<'_> {
@@ -115,11 +118,11 @@ impl PlanInput<'_> {
             || candidate.unnumbered_subnets.iter().any(|net| net.contains(&vip.ip))
     }
 
-    fn forwarding(&self) -> ForwardingByVip {
+    fn forwarding(&self) -> DsrByVip {
         let local = self.candidates.get(self.local_node).filter(|local| !local.is_withdrawn);
         let nodes = self.active_peers().chain(local);
-        ForwardingByVip {
-            state: ClusterForwardingState::from_peers(&self.active_peers()),
+        DsrByVip {
+            state: ClusterDsrState::from_peers(&self.active_peers()),
             unnumbered_subnets: nodes.flat_map(|node| &node.unnumbered_subnets).copied().collect(),
         }
     }
@@ -173,6 +176,8 @@ pub enum Placement {
     Local(InterfaceVip),
     /// This node owns the VIP, but can't announce it until a probe has shown that no foreign host has it.
     PendingProbe(InterfaceVip),
+    /// This node owns the VIP, but leaves it to another load balancer for now. See [`PlanInput::delays_handovers`].
+    PendingHandover(InterfaceVip),
     /// This node owns the VIP, but the foreign host with this MAC address is using it.
     Conflict(InterfaceVip, Mac),
     /// This node adds the VIP to its dummy interface, as do all other eligible nodes.
@@ -195,9 +200,10 @@ impl Placement {
     /// The VIP's link index and IP, if this node is the elected owner.
     const fn owned_address(&self) -> Option<LinkAddress> {
         match self {
-            Self::Local(placed) | Self::PendingProbe(placed) | Self::Conflict(placed, _) => {
-                Some((placed.address.link, placed.address.ip))
-            }
+            Self::Local(placed)
+            | Self::PendingProbe(placed)
+            | Self::PendingHandover(placed)
+            | Self::Conflict(placed, _) => Some((placed.address.link, placed.address.ip)),
             Self::Routed(_) | Self::OtherNode(_) | Self::Unannounced(_) => None,
         }
     }
@@ -331,7 +337,8 @@ impl VipPlan {
     /// Returns two sets: all local VIPs whose election this node has won, and the subset that can't be announced until
     /// a conflict probe finds them free.
     pub fn conflict_probe_addresses(&self) -> (BTreeSet<LinkAddress>, BTreeSet<LinkAddress>) {
-        let is_pending = |placement: &&Placement| !matches!(placement, Placement::Local(_));
+        let is_pending =
+            |placement: &&Placement| matches!(placement, Placement::PendingProbe(_) | Placement::Conflict(..));
         let owned = self.placements.values().filter_map(Placement::owned_address);
         let pending = self.placements.values().filter(is_pending);
         (owned.collect(), pending.filter_map(Placement::owned_address).collect())
@@ -495,7 +502,7 @@ fn place_vip(input: &PlanInput<'_>, subnets: &LocalSubnets, shared: &SharedVip<'
 }
 
 /// Whether the Services that share a VIP have few enough ports in total to fit in the DSR table.
-fn fits_forwarding_table(services: &[&ManagedService]) -> bool {
+fn fits_dsr_table(services: &[&ManagedService]) -> bool {
     services.iter().map(|service| service.ports.len()).sum::<usize>() <= crds::slim_service::MAX_PORTS
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use e2e::api_address_fixture::{ApiAddressFixture, Clients, Contender, Failure, Outcome};
+use e2e::control_plane_vip_fixture::{Clients, Contender, ControlPlaneVipFixture, Failure, Outcome};
 use e2e::{Lab, LabOptions, Process};
 
 const FAILURES: [Failure; 7] = [
@@ -75,7 +75,7 @@ fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let options = LabOptions {
         name: Some("bench-api".into()),
-        ..ApiAddressFixture::lab_options()
+        ..ControlPlaneVipFixture::lab_options()
     };
 
     if let Some(minutes) = arguments.soak {
@@ -88,7 +88,7 @@ fn main() -> Result<()> {
 }
 
 async fn bench(lab: &Lab) -> Result<()> {
-    let mut fixture = ApiAddressFixture::new(lab, &CONTENDERS).await?;
+    let mut fixture = ControlPlaneVipFixture::new(lab, &CONTENDERS).await?;
     measure_bootstrap(&mut fixture).await?;
     fixture.start_control_plane().await?;
 
@@ -111,7 +111,7 @@ async fn bench(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-async fn measure_bootstrap(fixture: &mut ApiAddressFixture<'_>) -> Result<()> {
+async fn measure_bootstrap(fixture: &mut ControlPlaneVipFixture<'_>) -> Result<()> {
     let started = Instant::now();
     fixture.start_programs()?;
     fixture.restart_keepalived("m").await?;
@@ -162,7 +162,7 @@ fn failure_goal(failure: Failure, outcome: &Outcome) -> Goal {
 }
 
 /// Measures memory and processor time of the holder and of a standby, while clients are connected.
-async fn measure_rest(lab: &Lab, fixture: &ApiAddressFixture<'_>) -> Result<Vec<Goal>> {
+async fn measure_rest(lab: &Lab, fixture: &ControlPlaneVipFixture<'_>) -> Result<Vec<Goal>> {
     let holder = fixture.wait_for_holder().await?;
     let standby = lab
         .nodes()
@@ -211,7 +211,7 @@ fn anonymous_mib(process: &Process) -> Result<f64> {
 
 /// Fails if the address moves in a healthy cluster.
 async fn soak(lab: &Lab, minutes: u64, busy_threads: usize) -> Result<()> {
-    let mut fixture = ApiAddressFixture::new(lab, &[Contender::Bellwether]).await?;
+    let mut fixture = ControlPlaneVipFixture::new(lab, &[Contender::Bellwether]).await?;
     fixture.start_programs()?;
     fixture.start_control_plane().await?;
     let holder = fixture.wait_for_holder().await?;

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use decisions::placement::election;
+use decisions::placement::peer_state::HEARTBEAT_INTERVAL;
 use e2e::failover_fixture::VIP;
 use e2e::{
     FailoverFixture, GroupManifest, Lab, LabOptions, ProbeMode, ProbeReport, Process, ProductVersion, ProxyMode,
@@ -34,7 +35,6 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{Api, PostParams};
-use lbnodeagent::liveness::detector::HEARTBEAT_INTERVAL;
 use serde_json::json;
 
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);

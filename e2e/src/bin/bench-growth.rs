@@ -4,12 +4,17 @@
 //! `make bench-growth` builds optimised programs and runs all parts.
 
 use std::fmt::Write as _;
-use std::net::Ipv4Addr;
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use crds::{LBNode, ServiceGroup};
+use crds::record::Granted;
+use crds::{Announce, LBNode, ServiceGroup};
 use e2e::{
     FailoverFixture, GroupManifest, Lab, LabOptions, ProbeMode, Process, ProxyMode, collect_manifests, wait_until,
     workspace_binary,
@@ -17,7 +22,8 @@ use e2e::{
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, Service};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams, PostParams};
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -27,6 +33,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(15);
 const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(20);
 const FULL_SYNCS: &str = "purelb_lbnodeagent_looks_total{kind=\"all\"}";
 const TAKEOVER_SECONDS: &str = "purelb_lbnodeagent_takeover_seconds_sum{cause=\"silent\"}";
+const RENEWALS: &str = "purelb_lbnodeagent_address_renewals_total";
 /// The failure detector needs up to a minute to forget late heartbeats.
 const DETECTOR_MEMORY: Duration = Duration::from_mins(1);
 const PLUGIN_COMMANDS: [&str; 14] = [
@@ -52,10 +59,29 @@ const POD_CHURN: &str = "ip link delete pod0; while :; do \
     ip link add pod0 up type veth peer name pod0-peer; ip link set pod0-peer up; \
     ip route add 10.250.0.1/32 dev pod0; sleep 0.5; ip link delete pod0; sleep 0.5; done";
 
+/// The same for a Pod with a bandwidth limit, which also has an `ifb` link.
+const SHAPED_POD_CHURN: &str = "while :; do ip link delete pod0; ip link delete bwp0; sleep 0.5; \
+    ip link add pod0 up type veth peer name pod0-peer; ip link set pod0-peer up; \
+    ip route add 10.250.0.1/32 dev pod0; ip link add bwp0 up type ifb || exit; sleep 0.5; done";
+/// The failure detector takes a gap of less than a second for congestion, and lengthens its timeout.
+const SHORT_CUT: Duration = Duration::from_millis(1500);
+const FIRST_IPV6_VIP: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0x31, 0, 0, 0, 0xc8, 1);
+const VIPS_PER_SERVICE: usize = 20;
+const HANDSHAKE_CLIENTS: usize = 4;
+const METRICS_PORT: u16 = 7472;
+/// The first byte of a TLS handshake record (RFC 8446 section 5.1).
+const TLS_HANDSHAKE: u8 = 22;
+
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Part {
     /// Failover, full syncs and the BGP sidecar, on a node with many routes and interfaces.
     Node,
+    /// Failover to such a node, with and without Pods with a bandwidth limit that start and stop.
+    ShapedPods,
+    /// Failover to a node with many IPv6 VIPs, with and without their renewal.
+    Renewals,
+    /// Failover with and without continuous TLS handshakes on the standby's metrics port.
+    Handshakes,
     /// What an agent downloads when it starts.
     Download,
     /// The allocator's memory while all routers are down.
@@ -72,7 +98,9 @@ enum Part {
 
 #[derive(Parser)]
 struct Flags {
-    #[arg(default_values = ["node", "download", "outage", "groups", "ports", "endpoints", "teams"])]
+    #[arg(default_values = [
+        "node", "shaped-pods", "renewals", "handshakes", "download", "outage", "groups", "ports", "endpoints", "teams",
+    ])]
     parts: Vec<Part>,
     #[arg(long, default_value_t = 100_000)]
     routes: u32,
@@ -81,10 +109,13 @@ struct Flags {
     /// Failovers for each median.
     #[arg(long, default_value_t = 15)]
     rounds: usize,
+    /// Pairs of an idle and a busy failover, in the parts shaped-pods, renewals and handshakes.
+    #[arg(long, default_value_t = 7)]
+    pairs: u32,
     /// Simulated nodes in the outage.
     #[arg(long, default_value_t = 200)]
     nodes: u32,
-    /// Routed VIPs in the outage.
+    /// Routed VIPs in the outage, and IPv6 VIPs to renew.
     #[arg(long, default_value_t = 2_000)]
     vips: u32,
 }
@@ -103,6 +134,9 @@ fn main() -> Result<()> {
 
         match part {
             Part::Node => Lab::run(options(3, proxy), async |lab| measure_large_node(&lab, &flags).await)?,
+            Part::ShapedPods => Lab::run(options(3, proxy), async |lab| measure_shaped_pods(&lab, &flags).await)?,
+            Part::Renewals => Lab::run(options(3, proxy), async |lab| measure_renewals(&lab, &flags).await)?,
+            Part::Handshakes => Lab::run(options(3, proxy), async |lab| measure_handshakes(&lab, &flags).await)?,
             Part::Download => Lab::run(options(1, ProxyMode::None), async |lab| measure_download(&lab).await)?,
             Part::Outage => Lab::run(options(1, ProxyMode::None), async |lab| {
                 measure_outage(&lab, &flags).await
@@ -173,6 +207,213 @@ async fn measure_large_node(lab: &Lab, flags: &Flags) -> Result<()> {
         1.2,
     );
     Ok(())
+}
+
+async fn measure_shaped_pods(lab: &Lab, flags: &Flags) -> Result<()> {
+    fill_kernel_tables(lab, flags).await?;
+    let fixture = FailoverFixture::start(lab).await?;
+
+    let start = async |_| lab.start_process("w12", "pod-churn", ["sh", "-c", SHAPED_POD_CHURN], &[]);
+    let stop = async |churn: Process| {
+        churn.ensure_running()?;
+        churn.stop().await.map(drop)
+    };
+    compare_failovers(lab, &fixture, flags, "Pods with a bandwidth limit", start, stop).await
+}
+
+async fn measure_renewals(lab: &Lab, flags: &Flags) -> Result<()> {
+    let fixture = FailoverFixture::start(lab).await?;
+    configure_agents(lab, json!({"detectConflicts": false})).await?;
+    let standby = &lab.node("w12")?.name;
+    lab.kubectl(["label", "node", standby, "standby=true"]).await?;
+    let group = GroupManifest::local("default", "fd00:10:31::c8:0/112", "fd00:10:31::/64");
+    lab.apply(&group.field("nodeSelector", json!({"matchLabels": {"standby": "true"}})))
+        .await?;
+
+    fixture.product.allocator.stop().await?;
+    assign_ipv6_vips(lab, flags.vips).await?;
+
+    let wait_for_counter = async |name: &str, expected: f64| {
+        wait_until(&format!("{name} reaches {expected}"), WAIT_TIMEOUT, async || {
+            sleep(Duration::from_millis(500)).await;
+            let count = fixture.metric("w12", name).await?;
+            ensure!(count >= expected, "it is {count}");
+            Ok(())
+        })
+        .await
+    };
+    wait_for_counter("purelb_lbnodeagent_address_additions_total", flags.vips.into()).await?;
+
+    // A new lifetime makes the agent renew all VIPs now, in the same way as when they are due.
+    let start = async |pair: u32| {
+        let before = fixture.metric("w12", RENEWALS).await?;
+        let lifetime = if pair.is_multiple_of(2) { 2_400 } else { 1_200 };
+        configure_agents(
+            lab,
+            json!({"addressConfig": {"localInterface": {"validLifetime": lifetime}}}),
+        )
+        .await?;
+        wait_until("the renewals have begun", WAIT_TIMEOUT, async || {
+            let command = format!("ip -6 -json address show dev eth0 to {FIRST_IPV6_VIP}/128");
+            let links: Value = serde_json::from_str(&lab.exec("w12", command.split(' ')).await?)?;
+            let addresses = links.pointer("/0/addr_info").and_then(Value::as_array);
+            let left = addresses
+                .into_iter()
+                .flatten()
+                .find_map(|it| it.get("valid_life_time")?.as_u64());
+            ensure!(
+                left.is_some_and(|left| (lifetime - 60..=lifetime).contains(&left)),
+                "{left:?} s are left"
+            );
+            Ok(())
+        })
+        .await?;
+        Ok(before)
+    };
+    let stop = async |before: f64| wait_for_counter(RENEWALS, before + f64::from(flags.vips)).await;
+    compare_failovers(lab, &fixture, flags, "IPv6 renewals", start, stop).await
+}
+
+/// Assigns VIPs as the allocator would, but many to each Service, because creating thousands of Services takes minutes.
+async fn assign_ipv6_vips(lab: &Lab, count: u32) -> Result<()> {
+    let first = u128::from(FIRST_IPV6_VIP);
+    let vips: Vec<IpAddr> = (0..count)
+        .map(|i| Ipv6Addr::from(first + u128::from(i)).into())
+        .collect();
+
+    let services = Api::<Service>::namespaced(lab.client(), "default");
+    for (number, vips) in vips.chunks(VIPS_PER_SERVICE).enumerate() {
+        let name = format!("lb{number}");
+        let spec = json!({"type": "LoadBalancer", "ipFamilies": ["IPv6"], "ports": named_ports(1)});
+        let service = serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec}))?;
+        let service = services.create(&PostParams::default(), &service).await?;
+
+        let granted = Granted {
+            announce: Announce::Local,
+            addresses: vips.iter().map(|ip| (*ip, Some("default".into()))).collect(),
+        };
+        let ingress: Vec<Value> = vips.iter().map(|ip| json!({"ip": ip})).collect();
+        let conditions = [granted.condition(&service, Timestamp::now())];
+        let status = json!({"status": {"loadBalancer": {"ingress": ingress}, "conditions": conditions}});
+        services
+            .patch_status(&name, &PatchParams::default(), &Patch::Merge(status))
+            .await?;
+    }
+    Ok(())
+}
+
+async fn configure_agents(lab: &Lab, local: Value) -> Result<()> {
+    let patch = format!("--patch={}", json!({"spec": {"local": local}}));
+    let arguments = ["patch", "--namespace=purelb", "lbna/default", "--type=merge", &patch];
+    lab.kubectl(arguments).await.map(drop)
+}
+
+async fn measure_handshakes(lab: &Lab, flags: &Flags) -> Result<()> {
+    let fixture = FailoverFixture::start(lab).await?;
+    let server = SocketAddr::from((lab.node("w12")?.ipv4, METRICS_PORT));
+    let hello = client_hello()?;
+
+    let start = async |_| {
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let spawn_client = |_| {
+            let (hello, is_stopped) = (hello.clone(), Arc::clone(&is_stopped));
+            std::thread::spawn(move || repeat_handshakes(server, &hello, &is_stopped))
+        };
+        let clients = lab.in_netns("client", || (0..HANDSHAKE_CLIENTS).map(spawn_client).collect())?;
+        Ok((is_stopped, clients))
+    };
+    let stop = async |(is_stopped, clients): (Arc<AtomicBool>, Vec<JoinHandle<u32>>)| {
+        is_stopped.store(true, Ordering::Relaxed);
+        let count: u32 = clients.into_iter().filter_map(|client| client.join().ok()).sum();
+        println!("TLS handshakes in this round: {count}");
+        ensure!(count > 0, "{server} doesn't speak TLS");
+        Ok(())
+    };
+    compare_failovers(lab, &fixture, flags, "TLS handshakes", start, stop).await
+}
+
+fn client_hello() -> Result<Vec<u8>> {
+    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth();
+    let mut hello = Vec::new();
+    ClientConnection::new(Arc::new(config), "purelb".try_into()?)?.write_tls(&mut hello)?;
+    Ok(hello)
+}
+
+/// Returns how many handshakes the server has answered. By then it has done its key exchange and signature. The client
+/// skips its own, because it shares the CPUs with the agents.
+fn repeat_handshakes(server: SocketAddr, hello: &[u8], is_stopped: &AtomicBool) -> u32 {
+    let handshake = || -> std::io::Result<bool> {
+        let mut stream = TcpStream::connect_timeout(&server, SHORT_CUT)?;
+        stream.set_read_timeout(Some(SHORT_CUT))?;
+        stream.write_all(hello)?;
+        let mut record_type = [0];
+        stream.read_exact(&mut record_type)?;
+        Ok(record_type == [TLS_HANDSHAKE])
+    };
+
+    let mut count = 0;
+    while !is_stopped.load(Ordering::Relaxed) {
+        count += u32::from(handshake().unwrap_or(false));
+    }
+    count
+}
+
+/// Alternates between failovers to an idle and to a busy standby, so that changes in the machine's load and in the
+/// failure detector's timeout affect both alike. `start_load` gets the pair's number.
+async fn compare_failovers<Load>(
+    lab: &Lab,
+    fixture: &FailoverFixture<'_>,
+    flags: &Flags,
+    load_name: &str,
+    start_load: impl AsyncFn(u32) -> Result<Load>,
+    stop_load: impl AsyncFn(Load) -> Result<()>,
+) -> Result<()> {
+    sleep(SETTLE_TIME).await;
+    let (mut idle, mut busy) = (Vec::new(), Vec::new());
+    for pair in 0..flags.pairs {
+        // Cut the cable at a different point of the load in each pair.
+        let lead_time = Duration::from_millis(200) + Duration::from_millis(500) * pair / flags.pairs;
+        for (results, has_load) in [(&mut idle, false), (&mut busy, true)] {
+            let takeovers_before = fixture.metric("w12", TAKEOVER_SECONDS).await?;
+            let load = if has_load { Some(start_load(pair).await?) } else { None };
+            let outage = measure_outage_ms(lab, fixture, lead_time).await?;
+            if let Some(load) = load {
+                stop_load(load).await?;
+            }
+
+            let takeover = (fixture.metric("w12", TAKEOVER_SECONDS).await? - takeovers_before) * 1e3;
+            results.push([outage, takeover]);
+            lab.plug_in("w11").await?;
+            fixture.wait_for_owner("w11").await?;
+            fixture.wait_for_neighbor("client", "w11").await?;
+        }
+    }
+
+    let times = |results: &[[f64; 2]]| -> (Vec<f64>, Vec<f64>) { results.iter().map(|&it| it.into()).unzip() };
+    let ((idle_outages, idle_takeovers), (outages, takeovers)) = (times(&idle), times(&busy));
+    println!("idle outages, ms: {idle_outages:.0?}; from the last heartbeat: {idle_takeovers:.0?}");
+    println!("busy outages, ms: {outages:.0?}; from the last heartbeat: {takeovers:.0?}");
+    let what = format!("median failover during {load_name}, ms");
+    print_ratio(&what, median(idle_outages)?, median(outages)?, 1.2);
+    let what = "the same from the last heartbeat, ms";
+    print_ratio(what, median(idle_takeovers)?, median(takeovers)?, 1.2);
+    Ok(())
+}
+
+/// Unplugs the owner after `lead_time`, and returns the client's outage.
+async fn measure_outage_ms(lab: &Lab, fixture: &FailoverFixture<'_>, lead_time: Duration) -> Result<f64> {
+    let probe = fixture.start_probe(ProbeMode::Udp, Duration::from_millis(2))?;
+    sleep(lead_time).await;
+    lab.unplug("w11").await?;
+    sleep(SHORT_CUT).await;
+    wait_until("the standby has the VIP", WAIT_TIMEOUT, async || {
+        fixture.check_has_vip("w12", true).await
+    })
+    .await?;
+    Ok(probe.stop().await?.longest_outage.as_secs_f64() * 1e3)
 }
 
 /// Starts a BGP sidecar that has no daemon to configure.

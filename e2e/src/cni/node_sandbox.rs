@@ -3,16 +3,14 @@
 //! Each node has a control group, and mount, UTS and cgroup namespaces that an idle process holds. Cilium attaches its
 //! socket programs to the root of the cgroup namespace, so they reach only the processes of that node.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::control_plane::LAB_DIR;
 use crate::lab::Lab;
+use crate::names::LAB_DIR;
 use crate::net::LabNode;
 use crate::process::CommandSpec;
-use crate::product_launcher::ALLOCATOR_NS;
 use crate::wait::wait_until;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,19 +33,6 @@ mkdir /run/cilium/cgroupv2
 mount -t cgroup2 none /run/cilium/cgroupv2
 echo $$ >"$2"
 exec sleep infinity"#;
-
-impl Lab {
-    /// The parent of the nodes' control groups in a lab with a CNI plugin. The end of the lab removes it.
-    pub fn cgroup_dir(&self) -> PathBuf {
-        let hybrid = PathBuf::from("/sys/fs/cgroup/unified");
-        let root = if hybrid.exists() {
-            hybrid
-        } else {
-            "/sys/fs/cgroup".into()
-        };
-        root.join(self.sandbox().cgroup_name())
-    }
-}
 
 /// Creates the control groups and namespaces of all nodes.
 pub(crate) async fn create(lab: &Lab) -> Result<()> {
@@ -73,20 +58,6 @@ pub(crate) async fn create(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Wraps a program of the network namespace `ns`, so that it runs in the control group of its node, if it has one.
-pub(crate) fn in_node_cgroup(lab: &Lab, ns: &str, program: CommandSpec) -> CommandSpec {
-    let node = match ns.split_once("-pod") {
-        Some((node, _)) => lab.node(node).ok(),
-        None if ns == ALLOCATOR_NS => lab.nodes().first(),
-        None => lab.node(ns).ok(),
-    };
-    let Some(node) = node else { return program };
-
-    let procs = lab.cgroup_dir().join(&node.ns).join("cgroup.procs");
-    let join = r#"echo $$ >"$0"; exec "$@""#;
-    with_prefix(&["sh", "-ec", join, &procs.to_string_lossy()], program)
-}
-
 /// Starts a daemon in the namespaces of a node. Its exit fails the lab.
 pub(super) fn start_daemon(lab: &Lab, node: &LabNode, name: &str, program: CommandSpec) -> Result<()> {
     let program = in_node_namespaces(lab, node, program)?;
@@ -108,12 +79,7 @@ pub(super) async fn run(lab: &Lab, node: &LabNode, program: CommandSpec) -> Resu
 fn in_node_namespaces(lab: &Lab, node: &LabNode, program: CommandSpec) -> Result<CommandSpec> {
     let pid = holder_pid(lab, node)?;
     let nsenter = ["nsenter", "--target", &pid, "--mount", "--uts", "--cgroup", "--"];
-    Ok(with_prefix(&nsenter, program))
-}
-
-fn with_prefix(prefix: &[&str], mut program: CommandSpec) -> CommandSpec {
-    program.argv.splice(..0, prefix.iter().map(Into::into));
-    program
+    Ok(program.wrapped_in(&nsenter))
 }
 
 fn pid_file(node: &LabNode) -> String {

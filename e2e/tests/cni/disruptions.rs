@@ -12,9 +12,9 @@ use tokio::time::sleep;
 
 use super::site::{CniSite, NODE_PORT, OWNER, POOL_PREFIXES, SERVICES, SiteService, pod_name, probe_for, start_probe};
 use crate::dead_nodes::start_marking_allocator;
+use crate::dsr::site::BURST_SIZE;
 use crate::failover::pause_node;
 use crate::fixtures::{MAX_FAILOVER_TIME, PROBE_MARGIN, include_node, open_sessions};
-use crate::forwarding::site::BURST_SIZE;
 
 /// The time between two requests of an open connection.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);

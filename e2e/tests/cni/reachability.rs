@@ -9,11 +9,11 @@ use futures::future::try_join_all;
 use serde_json::json;
 
 use super::site::{BGP_NODES, CniSite, NODE_PORT, OWNER, SERVICES, wait_for_attached_pods};
+use crate::dsr::site::DsrFixture;
 use crate::fixtures::{
     KubectlQuery, LONG_TIMEOUT, SHORT_TIMEOUT, ServiceClient, TrafficCounters, routed_dual_stack_group,
     wait_for_first_ingress, wait_for_http, wait_for_next_hops,
 };
-use crate::forwarding::site::ForwardingFixture;
 use crate::ports::wait_for_open_ports;
 use crate::vlan::site as vlan;
 use crate::walkthrough::manifest_path;
@@ -83,7 +83,7 @@ pub(super) async fn check_traffic_counters(site: &mut CniSite<'_>) -> Result<()>
 /// learn a Service at different times.
 async fn wait_for_burst(lab: &Lab, client_ns: &str, ip: &str) -> Result<usize> {
     wait_for_http(lab, client_ns, ip, LONG_TIMEOUT).await?;
-    let clients = ForwardingFixture { lab, client_ns };
+    let clients = DsrFixture { lab, client_ns };
     wait_until(&format!("a burst to {ip} opens"), SHORT_TIMEOUT, async || {
         Ok(clients.open_burst(SocketAddr::new(ip.parse()?, 80))?.len())
     })

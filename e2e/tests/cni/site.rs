@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::report::LabReport;
+use crate::dsr::site::DsrFixture;
 use crate::fixtures::{LONG_TIMEOUT, apply_with_retries, include_node, wait_for_ready_agent};
-use crate::forwarding::site::ForwardingFixture;
 
 /// The node that has all local addresses between the steps.
 pub(super) const OWNER: &str = "w11";
@@ -79,7 +79,7 @@ pub(super) struct CniSite<'a> {
     pub(super) lab: &'a Lab,
     pub(super) plugin: CniPlugin,
     pub(super) has_kube_proxy: bool,
-    pub(super) fixture: ForwardingFixture<'a>,
+    pub(super) fixture: DsrFixture<'a>,
     pub(super) router: FrrRouter,
     pub(super) allocator: Process,
     pub(super) owner_agent: Process,
@@ -114,7 +114,7 @@ impl<'a> CniSite<'a> {
             lab,
             plugin,
             has_kube_proxy: proxy != ProxyMode::None,
-            fixture: ForwardingFixture {
+            fixture: DsrFixture {
                 lab,
                 client_ns: "client",
             },

@@ -141,7 +141,7 @@ impl<'a> Cluster<'a> {
         apply_with_retries(lab, &group_manifests(&self.target.name, true), LONG_TIMEOUT).await?;
         self.roll_out().await?;
         self.add_services(&service_table()).await?;
-        self.wait_for_forwarding().await
+        self.wait_for_dsr().await
     }
 
     async fn add_services(&mut self, services: &[TestService]) -> Result<()> {
@@ -152,7 +152,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Until the nodes forward, a Service behaves like its twin, and comparing them shows nothing.
-    async fn wait_for_forwarding(&self) -> Result<()> {
+    async fn wait_for_dsr(&self) -> Result<()> {
         if !self.kind.forwards() {
             return Ok(());
         }
@@ -214,7 +214,7 @@ impl<'a> Cluster<'a> {
         self.start_agent(self.target).await?;
         self.phase = Phase::Running;
         wait_for_ready_agent(self.lab, &self.target.ns).await?;
-        self.wait_for_forwarding().await
+        self.wait_for_dsr().await
     }
 
     async fn move_deployment(&mut self, node: &str) -> Result<()> {
@@ -300,7 +300,7 @@ impl<'a> Cluster<'a> {
             .await?
             .into_stdout()?;
         self.wait_for_exclusion(false).await?;
-        self.wait_for_forwarding().await
+        self.wait_for_dsr().await
     }
 
     /// Disconnects the node, and clears the kernel state that a reboot would lose.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use e2e::{GroupManifest, ServiceManifest, collect_manifests};
 use serde_json::json;
 
-use crate::forwarding::site::tcp_and_udp_ports;
+use crate::dsr::site::tcp_and_udp_ports;
 
 /// The Deployment, which has one Pod unless it is scaled.
 pub(super) const DEPLOYMENT: &str = "web";

@@ -10,11 +10,11 @@ use e2e::{
 };
 use serde_json::json;
 
+use crate::dsr::site::tcp_and_udp_ports;
 use crate::fixtures::{
     KubectlQuery, LONG_TIMEOUT, SHORT_TIMEOUT, apply_with_retries, dual_stack_group, wait_for_http,
     wait_for_ready_agent,
 };
-use crate::forwarding::site::tcp_and_udp_ports;
 use crate::vlan::site::run_script;
 
 pub(super) const VIP: &str = "10.31.200.1";

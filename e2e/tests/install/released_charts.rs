@@ -12,7 +12,7 @@ const RELEASE_SCRIPT: &str = include_str!("../../released/build");
 /// A release whose chart has other defaults than this one, such as the mark mask 0x107f.
 const RELEASE_0_2: &str = "4a2ec1f";
 /// Releases before the last one, whose values Helm has stored. Those of one version have different charts.
-const EARLIER_RELEASES: [&str; 13] = [
+const EARLIER_RELEASES: [&str; 14] = [
     "7429643",
     "ec97831",
     "1c0bef7",
@@ -26,6 +26,7 @@ const EARLIER_RELEASES: [&str; 13] = [
     "247a07b4",
     "50c0e12b",
     "dfaeda7e",
+    "f0eee819",
 ];
 /// A changed default, a removed one, and an added value.
 const USER_VALUES: &str =
@@ -91,7 +92,7 @@ async fn check_upgrades(lab: &Lab, releases: &[&str], helm: impl AsyncFn(&str) -
     helm(&format!("{upgrade} --no-hooks")).await?;
     ensure!(read_pod_templates(lab).await? == expected, "old defaults stay");
 
-    // The last release's defaults leave the metrics open, so the notes warn. A rollback restores its Pods.
+    // With the last release's defaults, the notes warn if the metrics are open. A rollback restores its Pods.
     helm(&uninstall).await?;
     install(&extract_chart(lab, last_release)?).await?;
     let old_templates = read_pod_templates(lab).await?;

@@ -7,10 +7,10 @@ use e2e::{Lab, LabOptions, NODES, wait_until};
 use tokio::time::{Instant, sleep};
 
 use super::site::{CLUSTER_VIP, CONNECTIONS_PER_SECOND, FallbackFixture, LOCAL_VIP, SOLO_TWIN_VIP, SOLO_VIP};
+use crate::dsr::site::check_alive;
 use crate::fixtures::{
     Clients, Load, SHORT_TIMEOUT, exclude_node, expose_agent_state, get_field, open_sessions, wait_for_check_output,
 };
-use crate::forwarding::site::check_alive;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A denied watch backs off for up to a minute.

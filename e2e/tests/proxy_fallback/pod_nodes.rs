@@ -4,8 +4,8 @@ use anyhow::{Result, ensure};
 use e2e::{Lab, LabOptions, NODES, ROOT};
 
 use super::site::{CLUSTER_VIP, FallbackFixture, SOLO_TWIN_VIP, SOLO_VIP};
+use crate::dsr::site::check_alive;
 use crate::fixtures::{ServiceClient, WAIT_TIMEOUT, annotate_service, check_holders_stay, open_sessions};
-use crate::forwarding::site::check_alive;
 use crate::vlan::site::run_script;
 
 /// The VIPs that w12 has lost in all, and because of their Pods.

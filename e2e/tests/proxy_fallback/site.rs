@@ -8,11 +8,11 @@ use anyhow::{Context, Result, ensure};
 use e2e::product_launcher::NAMESPACE;
 use e2e::{FaultProxy, GroupManifest, Lab, Process, ServiceManifest, join_manifests, wait_until};
 
+use crate::dsr::site::DsrFixture;
 use crate::fixtures::{
     Clients, KubectlQuery, LONG_TIMEOUT, Load, PodShares, SHORT_TIMEOUT, apply_with_retries, proxy_kubeconfig,
     wait_for_http, wait_for_ready_agent,
 };
-use crate::forwarding::site::ForwardingFixture;
 
 // By the hash, all of these belong to w11.
 pub(super) const CLUSTER_VIP: &str = "10.31.200.2";
@@ -91,7 +91,7 @@ impl<'a> FallbackFixture<'a> {
     }
 
     pub(super) async fn start_pod(&self, name: &str, app: &str, node: &str) -> Result<()> {
-        let fixture = ForwardingFixture {
+        let fixture = DsrFixture {
             lab: self.lab,
             client_ns: "client",
         };

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
+use bgp::config::{BgpObjects, ConfigLoader, GatewaysAndSubnets};
 use crds::{LBNodeAgent, ServiceGroup};
 use decisions::placement::kernel::{KernelAddress, KernelSnapshot, Link};
 use e2e::{BgpSpeaker, Lab, LabOptions, SpeakerConfig, SpeakerKind};
 use k8s_openapi::api::core::v1::Node;
-use lbnodeagent::bgp::config::{BgpObjects, ConfigLoader, GatewaysAndSubnets};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
@@ -199,6 +199,7 @@ impl SettingsCase {
         Ok(loader
             .reconcile(&objects, routes, &self.kernel_snapshot()?)
             .await
+            .messages
             .join("; "))
     }
 

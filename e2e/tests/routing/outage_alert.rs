@@ -63,12 +63,15 @@ fn outage_pages_the_services_team() -> Result<()> {
         // The labels that the Prometheus Operator adds for a ServiceMonitor.
         let labels = json!({"namespace": "purelb", "service": "allocator-metrics"});
         let prometheus = Prometheus::start_with_labels(&lab, labels, json!([])).await?;
-        let no_page = "absent(ALERTS{alertname='PureLBServiceDown'})";
+        let no_page = "absent(ALERTS{alertname=~'PureLBServiceDown|PureLBServicesUnreachable'})";
         assert_stays("nobody is paged", WORKING_TIME, || prometheus.wait_for_series(no_page)).await?;
 
         router.stop().await?;
         lab.apply(&service("new").addresses("10.200.0.4")).await?;
         wait_for_pages(&prometheus, &["cluster", "local"]).await?;
+        prometheus
+            .wait_for_alert("ServicesUnreachable,severity='critical',namespace='purelb'")
+            .await?;
         let reason = r#"{.status.conditions[?(@.type=="purelb.io/Announced")].reason}"#;
         let reason = KubectlQuery::field(&lab, "shop", "service/new", reason);
         reason.wait_for_value("NoSession", LONG_TIMEOUT).await?;

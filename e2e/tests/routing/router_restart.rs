@@ -1,8 +1,8 @@
 //! The router restarts gracefully, and the chart's daemons connect to it again.
 
 use anyhow::{Result, ensure};
+use bgp::status::REPORT_DELAY;
 use e2e::{Lab, LabOptions, SpeakerKind, wait_until};
-use lbnodeagent::bgp::status::REPORT_DELAY;
 use serde_json::json;
 
 use super::daemon_site::{DaemonSite, restart_helper_config, wait_for_sessions};

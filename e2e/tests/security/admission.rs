@@ -5,14 +5,14 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use crds::{LBNode, LBNodeSpec, annotations};
-use e2e::{Lab, LabOptions, ProxyMode, ServiceManifest, wait_until};
+use e2e::{GroupManifest, Lab, LabOptions, ProxyMode, ServiceManifest, wait_until};
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
-use crate::fixtures::{WAIT_TIMEOUT, annotate_service};
+use crate::fixtures::{KubectlQuery, VERY_LONG_TIMEOUT, WAIT_TIMEOUT, annotate_service};
 
 /// An author: may do anything with the Services of one namespace, and nothing with their status.
 const AUTHOR_RBAC: &str = "
@@ -46,6 +46,34 @@ const MANAGED_ANNOTATIONS: [&str; 7] = [
     "purelb.io/announcing-IPv4=node,eth0",
     "purelb.io/announcing-IPv6=node,eth0",
     "purelb.io/address-conflict=10.31.200.1,02:00:00:00:00:01,node",
+];
+
+/// Patches of a Service's metadata that the allocator may not apply, each with a part of the refusal.
+const FORBIDDEN_METADATA: [(&str, &str); 6] = [
+    (
+        r#"{"metadata":{"labels":{"team":"other"}}}"#,
+        "may not change labels or owners",
+    ),
+    (
+        r#"{"metadata":{"labels":{"team":null}}}"#,
+        "may not change labels or owners",
+    ),
+    (
+        r#"{"metadata":{"labels":{"service.kubernetes.io/service-proxy-name":"none"}}}"#,
+        "may not set service.kubernetes.io/service-proxy-name",
+    ),
+    (
+        r#"{"metadata":{"annotations":{"example.org/user":null}}}"#,
+        "may remove annotations of purelb.io only",
+    ),
+    (
+        r#"{"metadata":{"annotations":{"external-dns.alpha.kubernetes.io/hostname":"bank.example"}}}"#,
+        "may not set external-dns.alpha.kubernetes.io/hostname",
+    ),
+    (
+        r#"{"metadata":{"finalizers":["example.org/other"]}}"#,
+        "may change finalizers of ipam.purelb.io only",
+    ),
 ];
 
 struct KubectlUser<'a> {
@@ -347,20 +375,16 @@ fn allocator_changes_only_its_service_fields() -> Result<()> {
             }
         }
 
-        for (patch, message) in [
-            (
-                "{\"metadata\":{\"labels\":{\"a\":\"b\"}}}",
-                "may not change labels or owners",
-            ),
-            (
-                "{\"metadata\":{\"finalizers\":[\"example.org/other\"]}}",
-                "may change finalizers of ipam.purelb.io only",
-            ),
-            (
-                "{\"metadata\":{\"annotations\":{\"external-dns.alpha.kubernetes.io/hostname\":\"bank.example\"}}}",
-                "may change annotations of purelb.io only",
-            ),
+        // A mutating webhook's additions look like these.
+        for metadata in [
+            json!({"labels": {"team": "web"}, "annotations": {"example.org/user": "first"}}),
+            json!({"annotations": {"example.org/user": "second"}}),
         ] {
+            let refused = patch_status(&json!({"metadata": metadata}).to_string()).await?;
+            ensure!(refused.is_none(), "{refused:?}");
+        }
+
+        for (patch, message) in FORBIDDEN_METADATA {
             allocator.expect_denied(&patch_command(patch), message).await?;
             let refused = patch_status(patch).await?.unwrap_or_default();
             ensure!(refused.contains(message), "{patch}: {refused}");
@@ -436,8 +460,42 @@ fn allocator_creates_only_the_gossip_secret() -> Result<()> {
             ensure!(refused.contains(message), "{metadata} {kind} {data}: {refused:?}");
         }
 
-        let refused = create(json!({"name": name}), "Opaque", key()).await?;
+        // A mutating webhook's additions look like these.
+        let metadata = json!({"name": name, "labels": {"owner": "platform"}, "annotations": {"example.org/user": "x"}});
+        let refused = create(metadata, "Opaque", key()).await?;
         ensure!(refused.is_none(), "{refused:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn allocator_serves_and_retries_while_a_quota_refuses_its_secret() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        lab.install().await?;
+        // The lab has no quota controller, so the test writes the status.
+        let script = r#"kubectl create quota secrets -n purelb --hard secrets=0
+            kubectl patch quota secrets -n purelb --subresource status --type merge \
+              -p '{"status": {"hard": {"secrets": "0"}, "used": {"secrets": "0"}}}'"#;
+        lab.kubectl_script(script).await?;
+        let secret = async || {
+            lab.kubectl(["get", "secret", "-n", "purelb", "purelb-memberlist"])
+                .await
+        };
+
+        lab.apply(&GroupManifest::local(
+            "default",
+            "10.31.200.1-10.31.200.9",
+            "10.31.0.0/16",
+        ))
+        .await?;
+        lab.apply(&plain_service("web")).await?;
+        let _allocator = lab.start_allocator().await?;
+        let address = KubectlQuery::new(&lab, "get service web -o jsonpath={.status.loadBalancer.ingress[0].ip}");
+        address.wait_for_value("10.31.200.1", WAIT_TIMEOUT).await?;
+        ensure!(secret().await.is_err(), "the quota refused nothing");
+
+        lab.kubectl(["delete", "quota", "secrets", "-n", "purelb"]).await?;
+        wait_until("the Secret exists", VERY_LONG_TIMEOUT, secret).await?;
         Ok(())
     })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use crds::annotations;
 use crds::event::ALLOCATOR;
-use crds::record::Granted;
+use crds::record::{Granted, ServiceRecord};
 use crds::service::{annotation, ingress};
 use e2e::{GroupManifest, Lab, LabOptions, ServiceManifest, assert_stays, join_manifests, wait_until};
 use k8s_openapi::api::core::v1::Service;
@@ -56,7 +56,9 @@ async fn check_consistent(lab: &Lab, name: &str) -> Result<Vec<String>> {
     let ips = ingress(&service);
     ensure!(!ips.is_empty(), "{name} has no address");
 
-    let granted = Granted::read(&service).with_context(|| format!("{name} has no record"))?;
+    let granted = ServiceRecord::read(&service)
+        .granted()
+        .with_context(|| format!("{name} has no record"))?;
     let recorded: Vec<_> = granted.addresses.iter().map(|(ip, _)| *ip).collect();
     ensure!(recorded == ips, "{name}: {ips:?}, and in the record {granted:?}");
     let group = if name == "routed" { "routed" } else { "default" };
@@ -247,7 +249,7 @@ fn only_genuine_leftovers_are_adopted() -> Result<()> {
             let status = serde_json::to_value(&service.status)?;
             let found = status.pointer("/loadBalancer/ingress");
             ensure!(found == Some(&expected), "{name}: {status}");
-            ensure!(Granted::read(&service).is_none(), "{name} was adopted");
+            ensure!(ServiceRecord::read(&service).granted().is_none(), "{name} was adopted");
         }
 
         wait_until(
@@ -287,7 +289,9 @@ async fn check_foreign_addresses_respected(lab: &Lab) -> Result<()> {
     lab.apply(&remote_group("late")).await?;
 
     wait_until("it is adopted", WAIT_TIMEOUT, async || {
-        let granted = Granted::read(&get_service(lab, "other-pool").await?).context("no record")?;
+        let granted = ServiceRecord::read(&get_service(lab, "other-pool").await?)
+            .granted()
+            .context("no record")?;
         ensure!(granted.groups() == ["late"], "{granted:?}");
         Ok(())
     })

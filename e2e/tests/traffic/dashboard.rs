@@ -9,8 +9,8 @@ use futures::future::try_join_all;
 use serde_json::json;
 use tokio::time::sleep;
 
+use crate::dsr::site::DsrFixture;
 use crate::fixtures::{Clients, LONG_TIMEOUT, Load, expose_agent_state, segment_group, wait_for_http};
-use crate::forwarding::site::ForwardingFixture;
 use crate::ui::start_server;
 
 /// Name, VIP and connections per second.
@@ -130,7 +130,7 @@ fn page_shows_traffic_through_a_failover() -> Result<()> {
         lab.install().await?;
         lab.start_product().await?;
         lab.apply(&segment_group().name("default")).await?;
-        let site = ForwardingFixture {
+        let site = DsrFixture {
             lab: &lab,
             client_ns: "client",
         };

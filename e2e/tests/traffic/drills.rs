@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::start_site;
+use crate::dsr::site::DsrFixture;
 use crate::fixtures::{
     Clients, LONG_TIMEOUT, Load, TrafficCounters, VERY_LONG_TIMEOUT, add_crowd, expose_agent_state, http_url,
     routed_dual_stack_group, wait_for_check_output, wait_for_http,
 };
-use crate::forwarding::site::ForwardingFixture;
 
 const CLIENT: Clients = Clients::Single("client");
 const OUTSIDE: Clients = Clients::Single("outside");
@@ -119,7 +119,7 @@ async fn wait_for_verdict(lab: &Lab, arguments: &str, observed: &str, step: &str
     .await
 }
 
-async fn check_healthy_services(site: &ForwardingFixture<'_>) -> Result<()> {
+async fn check_healthy_services(site: &DsrFixture<'_>) -> Result<()> {
     let lab = site.lab;
     let open = |name| -> Result<HttpSession> {
         let server = server(name, 80)?;
@@ -236,7 +236,7 @@ async fn check_dead_node(lab: &Lab) -> Result<()> {
     wait_for_check_output(lab, &["TCP port 7472"], LONG_TIMEOUT).await
 }
 
-async fn create_services(site: &ForwardingFixture<'_>) -> Result<()> {
+async fn create_services(site: &DsrFixture<'_>) -> Result<()> {
     let lab = site.lab;
     let plain = GroupManifest::local("plain", "10.31.201.0/24", "10.31.0.0/16").field("directServerReturn", false);
     let container = json!({"name": "web", "image": "web", "ports": [{"containerPort": 81}]});

@@ -13,10 +13,10 @@ use e2e::{
 };
 
 use super::SETTLE_TIME;
+use crate::dsr::site::check_alive;
 use crate::fixtures::{
     LONG_TIMEOUT, SHORT_TIMEOUT, VERY_LONG_TIMEOUT, apply_with_retries, open_sessions, wait_for_ready_agent,
 };
-use crate::forwarding::site::check_alive;
 
 const VIP_COUNT: usize = 200;
 /// Announcing all VIPs takes far longer than their previous owner keeps them.
@@ -33,12 +33,12 @@ pub(super) fn upgrade_and_roll_back() -> Result<()> {
         }
 
         let vips = create_services(&lab).await?;
-        wait_for_owner(&lab, &vips, "m").await?;
+        wait_for_owner(&lab, &vips, "m", false).await?;
         let mut sessions = wait_until("all VIPs respond", LONG_TIMEOUT, async || connect_to_all(&lab, &vips)).await?;
 
         let upgrade = ["w11", "m", "w12"].map(|node| (&current, node));
         let rollback = ["m", "w11"].map(|node| (&released, node));
-        for (version, node) in upgrade.into_iter().chain(rollback) {
+        for (step, (version, node)) in upgrade.into_iter().chain(rollback).enumerate() {
             agents.get(node).context("no agent")?.stop().await?;
             check_alive(&mut sessions, &format!("{node} has no agent"))?;
             connect_to_all(&lab, &vips)?;
@@ -50,7 +50,7 @@ pub(super) fn upgrade_and_roll_back() -> Result<()> {
                 check_neighbors(&lab, &vips, "m").await
             })
             .await?;
-            wait_for_owner(&lab, &vips, "m").await?;
+            wait_for_owner(&lab, &vips, "m", step + 1 == NODES.len()).await?;
             check_alive(&mut sessions, &format!("{node} is replaced"))?;
         }
         Ok(())
@@ -99,8 +99,9 @@ async fn check_neighbors(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str) -> Res
     Ok(())
 }
 
-/// Waits until one node alone holds all VIPs, and the plugin elects it too.
-async fn wait_for_owner(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str) -> Result<()> {
+/// Waits until one node alone holds all VIPs, and the plugin names it too. The plugin predicts the election only if
+/// `is_upgraded`, because the last release's agents don't publish its inputs.
+async fn wait_for_owner(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str, is_upgraded: bool) -> Result<()> {
     let check_holders = async || {
         for node in NODES {
             let count = lab.addresses(node, None)?.iter().filter(|ip| vips.contains(ip)).count();
@@ -117,11 +118,15 @@ async fn wait_for_owner(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str) -> Resu
 
     wait_until("the plugin agrees", SHORT_TIMEOUT, async || {
         let output = lab.run_plugin(["explain", "local0", "-owide"]).await?.stdout;
-        let election = output
-            .lines()
-            .find(|line| line.contains(" < "))
-            .context("no election")?;
-        ensure!(election.contains(&format!("→ {}", lab.node(owner)?.name)), "{output}");
+        let name = &lab.node(owner)?.name;
+        let election = output.lines().find(|line| line.contains(" < "));
+        let reported = output.lines().find(|line| line.starts_with("Node:"));
+        ensure!(reported.is_some_and(|line| line.contains(name)), "{output}");
+        ensure!(election.is_some() == is_upgraded, "{output}");
+        ensure!(
+            election.is_none_or(|line| line.contains(&format!("→ {name}"))),
+            "{output}"
+        );
         Ok(())
     })
     .await

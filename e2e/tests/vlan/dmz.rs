@@ -1,17 +1,22 @@
 //! Hosts of the VLAN that use a node as their router.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, ROOT, wait_until};
-use socket2::{Domain, Socket, Type};
+use e2e::product_launcher::NAMESPACE;
+use e2e::{GroupManifest, Lab, LabOptions, ROOT, wait_until};
+use socket2::{Domain, Protocol, Socket, Type};
 
 use super::site::{
-    CLIENTS, CLUSTER_VIP, DEFAULT_ROUTES, HOME_VIPS, IPV6_VIP, OWNER, RP_FILTERS, VIPS, change_addresses,
-    change_node_addresses, group_with_gateways, home_group, home_service, on_owner, read_counters, run_script,
-    set_rp_filter, start_site, wait_for_answers, wait_for_answers_with_each_rp_filter, wait_for_forwarding,
+    CLIENTS, CLUSTER_VIP, DEFAULT_ROUTES, HOME_VIPS, IPV6_VIP, LOCAL_VIP, OWNER, RP_FILTERS, VIPS, change_addresses,
+    change_node_addresses, group_with_gateways, home_group, home_service, on_owner, read_counters, run_on_nodes,
+    run_script, set_rp_filter, start_site, wait_for_answers, wait_for_answers_with_each_rp_filter, wait_for_dsr,
 };
-use crate::fixtures::{LONG_TIMEOUT, WAIT_TIMEOUT, get_field, get_ok, http_url, mac_address, wait_for_ready_agent};
+use crate::fixtures::{
+    KubectlQuery, LONG_TIMEOUT, WAIT_TIMEOUT, get_field, get_ok, http_url, mac_address, wait_for_ready_agent,
+};
 
 const SOURCE_PORT: u16 = 4555;
 
@@ -127,13 +132,11 @@ fn vlan_without_node_addresses_reaches_only_its_services() -> Result<()> {
         wait_for_answers(&lab, &CLIENTS, &VIPS).await?;
         check_closed(&lab, &targets).await?;
 
-        let _listener = lab.in_netns(OWNER, || std::net::TcpListener::bind("[::]:2222"))??;
+        let _listener = lab.in_netns(OWNER, || TcpListener::bind("[::]:2222"))??;
         for vip in [CLUSTER_VIP, IPV6_VIP] {
             let server = (vip.parse::<IpAddr>()?, 2222).into();
-            lab.in_netns("outside", || {
-                std::net::TcpStream::connect_timeout(&server, WAIT_TIMEOUT)
-            })?
-            .context("openNodePorts")?;
+            lab.in_netns("outside", || TcpStream::connect_timeout(&server, WAIT_TIMEOUT))?
+                .context("openNodePorts")?;
         }
 
         // DHCP reaches the node, but its ports lead no further. Neither do free addresses of the pool.
@@ -219,6 +222,102 @@ fn gateway_opens_nothing_and_the_manual_closes_a_vlan_with_node_addresses() -> R
         }
         ensure!(count_passing(&lab, "visitor", &inner, 80).await?.1 == 0);
         wait_for_answers_with_each_rp_filter(&lab, &["visitor", "outside"], &VIPS).await?;
-        wait_for_forwarding(&lab).await
+        wait_for_dsr(&lab).await
+    })
+}
+
+/// Advertises the router as a default route, and the VLAN's prefix with an infinite lifetime.
+fn send_router_advertisement(lab: &Lab) -> Result<()> {
+    lab.in_netns("router", || {
+        let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
+        socket.set_multicast_hops_v6(255)?;
+        socket.set_multicast_loop_v6(false)?;
+
+        let header = [134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0];
+        let prefix = "fd00:56::".parse::<Ipv6Addr>()?.octets();
+        let advertisement = [&header[..], &[3, 4, 64, 0xc0], &[0xff; 8], &[0; 4], &prefix].concat();
+        let all_nodes = SocketAddrV6::new("ff02::1".parse()?, 0, 0, nix::net::if_::if_nametoindex("eth1")?);
+        socket.send_to(&advertisement, &all_nodes.into())?;
+        Ok(())
+    })?
+}
+
+async fn wait_for_slaac_address(lab: &Lab) -> Result<IpAddr> {
+    wait_until("the node has a SLAAC address", WAIT_TIMEOUT, async || {
+        let listing = run_script(lab, OWNER, "ip -6 -o address show dev eth1 mngtmpaddr -tentative").await?;
+        let address = listing.split([' ', '/']).find(|word| word.starts_with("fd00:56:"));
+        Ok(address.context("it has none")?.parse()?)
+    })
+    .await
+}
+
+#[test]
+fn router_advertisement_leaves_the_vlan_closed() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        start_site(&lab, &group_with_gateways()).await?;
+        lab.apply(&e2e::join_manifests(&[&home_group(false), &home_service()]))
+            .await?;
+        wait_for_answers(&lab, &["client"], &HOME_VIPS).await?;
+        let _sshd = lab.in_netns(OWNER, || TcpListener::bind("[::]:22"))??;
+        let _server = lab.in_netns("visitor", || TcpListener::bind("[::]:22"))??;
+        let connects = |ns, ip: IpAddr, port| {
+            let connect = || TcpStream::connect_timeout(&(ip, port).into(), Duration::from_secs(2));
+            lab.in_netns(ns, || connect().is_ok())
+        };
+
+        let autoconfigure = "cd /proc/sys/net/ipv6/conf/eth1; echo 2 >accept_ra; echo 1 >autoconf; \
+            echo 4096 >ra_defrtr_metric; echo 0 >addr_gen_mode";
+        run_on_nodes(&lab, autoconfigure).await?;
+        run_script(&lab, "visitor", "sysctl -qw net.ipv6.conf.eth1.accept_ra=0").await?;
+        send_router_advertisement(&lab)?;
+        let node_ip = wait_for_slaac_address(&lab).await?;
+        let node_port = get_field(&lab, "default", "service/home", "{.spec.ports[0].nodePort}").await?;
+        let inner = inner_targets(&lab).await?;
+        route_by_owner(&lab, "visitor", "eth1", &inner).await?;
+        let check_isolation = async || {
+            for port in [22, node_port.parse()?] {
+                ensure!(!connects("visitor", node_ip, port)?, "port {port} is open");
+            }
+            ensure!(count_passing(&lab, "visitor", &inner, 80).await? == (0, 0));
+            ensure!(connects(OWNER, "fd00:56::200".parse()?, 22)?, "the node gets no reply");
+            Ok(())
+        };
+
+        // The agents probe each other's SLAAC addresses, and DSR forwards to them.
+        let subnets = KubectlQuery::lbnode(&lab, OWNER, "{.status}")?;
+        subnets.wait_for_text(&node_ip.to_string(), LONG_TIMEOUT).await?;
+        wait_for_answers(&lab, &["visitor", "outside"], &VIPS).await?;
+        check_isolation().await?;
+        let policy = r#"{"spec":{"externalTrafficPolicy":"Local"}}"#;
+        lab.kubectl(["patch", "service/vlan-cluster", "-p", policy]).await?;
+        wait_until("DSR keeps the source IP", LONG_TIMEOUT, async || {
+            let mut nodes = BTreeSet::new();
+            for _ in 0..30 {
+                let response = get_ok(&lab, "visitor", &http_url(IPV6_VIP)).await?;
+                ensure!(response.body.contains("fd00:56::200"), "the Pod sees {}", response.body);
+                nodes.insert(response.node);
+            }
+            ensure!(nodes.len() == 3, "{nodes:?}");
+            Ok(())
+        })
+        .await?;
+        let problems = get_field(&lab, NAMESPACE, "lbnodes", "{.items[*].status.problems[*]}").await?;
+        ensure!(problems.is_empty(), "{problems}");
+
+        lab.kubectl(["delete", "service", "vlan-cluster"]).await?;
+        let ipv4_only = GroupManifest::local("vlan", "192.168.56.100-192.168.56.120", "192.168.56.0/24");
+        lab.apply(&ipv4_only.local_field("interface", "eth1")).await?;
+        subnets
+            .wait_for(LONG_TIMEOUT, |status| !status.contains(IPV6_VIP))
+            .await?;
+        wait_for_answers(&lab, &["visitor"], &[LOCAL_VIP]).await?;
+        check_isolation().await?;
+
+        run_script(&lab, OWNER, "ip address add fd00:56::11/64 dev eth1 nodad").await?;
+        wait_until("a static address opens IPv6", WAIT_TIMEOUT, async || {
+            ensure!(connects("visitor", node_ip, 22)?);
+            Ok(())
+        })
+        .await
     })
 }

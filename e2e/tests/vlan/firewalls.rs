@@ -11,7 +11,7 @@ use e2e::{Lab, LabOptions, join_manifests, wait_until};
 
 use super::site::{
     CLIENTS, HOME_VIPS, VIPS, change_node_addresses, group_with_gateways, home_group, home_service, run_script,
-    start_site, wait_for_answers, wait_for_answers_with_each_rp_filter, wait_for_forwarding,
+    start_site, wait_for_answers, wait_for_answers_with_each_rp_filter, wait_for_dsr,
 };
 use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, VERY_LONG_TIMEOUT};
 
@@ -97,7 +97,7 @@ async fn check_services(lab: &Lab) -> Result<()> {
     wait_for_answers_with_each_rp_filter(lab, &CLIENTS, &VIPS).await?;
 
     change_node_addresses(lab, "add").await?;
-    wait_for_forwarding(lab).await?;
+    wait_for_dsr(lab).await?;
     wait_for_answers_with_each_rp_filter(lab, &CLIENTS, &VIPS).await?;
     let problems = KubectlQuery::field(lab, NAMESPACE, "lbnodes", "{.items[*].status.problem}");
     problems.wait_for_value("", LONG_TIMEOUT).await

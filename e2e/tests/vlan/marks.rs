@@ -9,7 +9,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use super::site::{
     CLIENTS, CLUSTER_VIP, IPV6_VIP, OWNER, VIPS, change_node_addresses, check_sessions, connect, group_with_gateways,
     on_owner, read_counters, run_on_nodes, run_script, start_site, wait_for_answers,
-    wait_for_answers_with_each_rp_filter, wait_for_forwarding,
+    wait_for_answers_with_each_rp_filter, wait_for_dsr,
 };
 use crate::fixtures::{WAIT_TIMEOUT, wait_for_ready_agent};
 
@@ -145,7 +145,7 @@ fn firewalls_find_the_sources_of_requests_and_answers() -> Result<()> {
         wait_for_answers_with_each_rp_filter(&lab, &CLIENTS, &VIPS).await?;
 
         change_node_addresses(&lab, "add").await?;
-        wait_for_forwarding(&lab).await?;
+        wait_for_dsr(&lab).await?;
         wait_for_answers_with_each_rp_filter(&lab, &CLIENTS, &VIPS).await
     })
 }

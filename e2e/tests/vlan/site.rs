@@ -193,7 +193,7 @@ pub(super) async fn wait_for_answers_with_each_rp_filter(lab: &Lab, clients: &[&
 }
 
 /// Waits until the owner forwards connections to both other nodes, and loses none.
-pub(super) async fn wait_for_forwarding(lab: &Lab) -> Result<()> {
+pub(super) async fn wait_for_dsr(lab: &Lab) -> Result<()> {
     wait_until("several nodes serve the policy Local", LONG_TIMEOUT, async || {
         let probe = TrafficProbe::start(lab, "outside", ProbeMode::Http, LOCAL_VIP.parse()?, 80, PROBE_INTERVAL)?;
         sleep(PROBE_MARGIN).await;

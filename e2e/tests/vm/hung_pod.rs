@@ -11,8 +11,8 @@ use futures::future::{try_join, try_join_all};
 use serde_json::json;
 
 use super::{pinned_service, wait_for_guest_address, wait_for_only_pod};
+use crate::dsr::site::DsrFixture;
 use crate::fixtures::{Clients, KubectlQuery, Load, PausedPod, VERY_LONG_TIMEOUT, add_crowd, options_with_nodes};
-use crate::forwarding::site::ForwardingFixture;
 
 const PODS: [&str; 2] = ["healthy", "hung"];
 const HOST_VIPS: [&str; 2] = ["10.31.200.1", "fd00:10:31::200:1"];
@@ -49,7 +49,7 @@ fn hung_pod_leaves_forwarding_on_with_ipvs() -> Result<()> {
         lab.install().await?;
         lab.start_product().await?;
         add_crowd(&lab).await?;
-        let site = ForwardingFixture {
+        let site = DsrFixture {
             lab: &lab,
             client_ns: "outside",
         };

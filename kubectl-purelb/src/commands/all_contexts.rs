@@ -4,10 +4,10 @@ use anyhow::Result;
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::cluster_snapshot::ClusterSnapshot;
-use crate::cluster_view::ClusterView;
+use crate::cluster::snapshot::ClusterSnapshot;
 use crate::commands::status::{StatusReport, summarize_cluster};
-use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, describe_error, or_dash, text_if};
+use crate::output::render::{DASH, Report, TextColor, TextStyle, TextTable, describe_error, or_dash, text_if};
+use crate::view::ClusterView;
 
 /// Longer problem descriptions are truncated, except with `-o wide`.
 const MAX_PROBLEM_CHARS: usize = 100;

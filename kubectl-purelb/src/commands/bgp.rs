@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 
-use crate::cluster_view::ClusterView;
-use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, join_first, or_dash};
+use crate::output::render::{Report, TextColor, TextStyle, TextTable, format_age, join_first, or_dash};
+use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

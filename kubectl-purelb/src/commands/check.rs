@@ -1,18 +1,22 @@
 //! `check`: all findings, and the checks that passed.
 
+pub(crate) mod manifest_effects;
+pub mod manifests;
+pub mod traffic;
+
 use crds::service::{ingress, is_load_balancer};
-use decisions::allocation::ingress_ownership::foreign_entries;
+use decisions::allocation::service_status::ingress_ownership::foreign_entries;
 use serde::Serialize;
 use strum::IntoEnumIterator as _;
 
-use crate::cluster_snapshot::{ClusterSnapshot, without_group_references};
-use crate::cluster_view::{AgentView, ClusterView};
+use super::check::manifest_effects::{added_findings, apply_requested_moves, self_contained_findings};
+use super::check::manifests::CheckedManifests;
+use super::check::traffic::TrafficReport;
+use crate::cluster::snapshot::{ClusterSnapshot, without_group_references};
 use crate::finding::FindingArea::{Groups, Installation, Nodes, Services};
 use crate::finding::{self, Check, CodeProperty, Finding, FindingArea, FindingCode, ProblemCounts, Severity};
-use crate::manifest_check::CheckedManifests;
-use crate::manifest_effects::{added_findings, apply_requested_moves, self_contained_findings};
-use crate::render::{Report, TextColor, TextStyle, add_line, failed_read_lines, pluralize};
-use crate::traffic_check::TrafficReport;
+use crate::output::render::{Report, TextColor, TextStyle, add_line, failed_read_lines, pluralize};
+use crate::view::{AgentView, ClusterView};
 
 const MAX_FINDINGS_PER_CODE: usize = 10;
 

@@ -15,10 +15,10 @@ use kube::api::{Api, PartialObjectMeta, Patch};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::api_client::patch_params;
-use crate::cluster_view::{AgentView, ClusterView, ElectionResult};
-use crate::commands::nodes::{find_node, simulate_drain};
-use crate::render::{Report, TextStyle, describe_dsr, join_first, pluralize};
+use crate::cluster::api_client::patch_params;
+use crate::commands::nodes::{find_node, lost_addresses};
+use crate::output::render::{Report, TextStyle, describe_dsr, join_first, pluralize};
+use crate::view::{AgentView, ClusterView, ElectionResult};
 
 /// A node with this label announces no addresses (KEP-1143). The label has no effect if its value is `false`, or if the
 /// node's LBNodeAgent sets `ignoreExcludeLabel`.
@@ -64,7 +64,7 @@ pub fn ensure_drainable(view: &ClusterView<'_>, node: &str) -> Result<()> {
 /// If there is no such node.
 pub fn predict_outage(view: &ClusterView<'_>, node: &str) -> Result<Option<String>> {
     let mut problems = Vec::new();
-    let lost = simulate_drain(view, node)?.lost_addresses();
+    let lost = lost_addresses(view, find_node(view, node)?);
     if !lost.is_empty() {
         problems.push(format!("no other node can announce {}", lost.join(", ")));
     }
@@ -83,6 +83,12 @@ pub fn predict_outage(view: &ClusterView<'_>, node: &str) -> Result<Option<Strin
 /// Returns a warning if draining this node would break open connections. The warning names the first cause that was
 /// found.
 pub fn broken_connections_warning(view: &ClusterView<'_>, node: &str) -> Option<String> {
+    if let Some(cause) = view.why_unpredictable() {
+        return Some(format!(
+            "warning: faults of DSR or BGP on the other nodes were not checked before draining {node}, because {cause}"
+        ));
+    }
+
     let is_routing = view.agents.get(node)?.status?.routed > 0;
     let successors = view.run_elections(Some(node), None);
     let spans_subnets = view.advertises_across_subnets(node);

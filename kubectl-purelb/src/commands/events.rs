@@ -7,10 +7,10 @@ use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
-use crate::cluster_snapshot::parse_service_key;
-use crate::cluster_view::ClusterView;
-use crate::logs::contains_term;
-use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, join_all, or_dash, outage_note, text_if};
+use crate::cluster::snapshot::parse_service_key;
+use crate::output::render::{DASH, Report, TextColor, TextStyle, TextTable, join_all, or_dash, outage_note, text_if};
+use crate::output::search::contains_term;
+use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

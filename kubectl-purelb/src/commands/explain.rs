@@ -4,36 +4,37 @@ mod counted_traffic;
 mod namespace_hints;
 mod summary;
 
-pub use self::summary::{Summary, summarize_service};
-
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail};
 use crds::event::sanitize_line;
+use crds::record::ServiceRecord;
 use crds::service::{ingress, is_load_balancer};
 use crds::servicegroup::Group;
-use crds::{Announce, Family, ServiceKey, annotations, conflict, record};
+use crds::{Announce, Family, ServiceKey, annotations, conflict};
 use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::request::ParsedService;
-use decisions::endpoint_slice::UDP;
+use decisions::endpoint_slice::{TCP, UDP};
 use decisions::placement::eligibility::RestrictionReason;
-use decisions::placement::plan::{ForwardingMode, ManagedService, UnannouncedReason, prefers_pod_node};
+use decisions::placement::plan::{DsrMode, ManagedService, UnannouncedReason, prefers_pod_node};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use serde::Serialize;
 
-use crate::cluster_snapshot::{parse_service_key, parse_service_target};
-use crate::cluster_view::{
-    AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, ServiceView, Symptom,
-};
+pub use self::summary::{Summary, summarize_service};
+use crate::cluster::snapshot::{parse_service_key, parse_service_target};
+use crate::cluster::subject::Subject;
 use crate::commands::events;
 use crate::finding::{self, CodeProperty, Diagnosis, Finding, Scope, Severity};
-use crate::render::{
+use crate::output::render::{
     Report, TextColor, TextStyle, TextTable, failed_read_lines, format_age, format_count, join_all, join_first,
     or_dash, pluralize, shell_command, terminal_line, text_if,
 };
-use crate::subject::Subject;
-use crate::verdict::{Health, Verdict};
+use crate::view::verdict::{Health, Verdict};
+use crate::view::{
+    AgentLiveness, AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, ServiceView, Symptom,
+};
 
 const MAX_LISTED_PORTS: usize = 6;
 
@@ -175,7 +176,7 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
     if let (Some(service), false) = (service, view.cluster.was_read("servicegroups")) {
         let facts = &mut explanation.facts;
         facts.add("given", or_dash(Some(join_all(ingress(service), ", "))));
-        let announced = record::condition(service, record::ANNOUNCED);
+        let announced = ServiceRecord::read(service).announced();
         facts.add("announced", or_dash(announced.map(|condition| &condition.message)));
         add_endpoint_facts(facts, view, key, service, false);
         let (summary, is_healthy) = summary::summarize_conditions(view, key, service);
@@ -202,7 +203,7 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
         let prefix = text_if(managed.vips.len() > 1, format!("{}: ", vip.ip));
         facts.add("announced", prefix + &describe_announcement(view, vip, has_split_brain));
         if vip.announcement != AnnouncementState::External && knows_nodes {
-            add_election_facts(facts, view, vip.ip);
+            add_election_facts(facts, view, vip);
             add_held_back_nodes(facts, view, vip.ip);
         }
     }
@@ -459,7 +460,8 @@ fn describe_next_hops(view: &ClusterView<'_>, ip: IpAddr) -> String {
     format!(", advertised by {}{stopped}", pluralize(advertising.count(), "node"))
 }
 
-fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) {
+fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, vip: &AssignedVip) {
+    let ip = vip.ip;
     let elect = |without: Option<&str>| view.run_elections(without, Some(&[ip])).remove(&ip);
     let owner = match elect(None) {
         Some(ElectionResult::Node(owner)) => owner,
@@ -469,10 +471,16 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
         _ => return,
     };
 
-    // If the owner reports its standby, use that instead of computing one. The owner knows better than the plugin which
-    // nodes are alive.
-    let reported = view.cluster.program_states.vip_state(&owner, ip);
-    let reported = reported.and_then(|vip| vip.standby.clone()).map(ElectionResult::Node);
+    // The owner knows better than the plugin which nodes are alive, so the standby that it reports takes precedence.
+    let reported_standby = |owner: &str| view.cluster.program_states.vip_state(owner, ip)?.standby.clone();
+    if let Some(cause) = view.why_unpredictable() {
+        if let Some(standby) = vip.announcement.owner().and_then(reported_standby) {
+            facts.add("standby", standby);
+        }
+        return facts.add("election", format!("unknown: {cause}"));
+    }
+
+    let reported = reported_standby(&owner).map(ElectionResult::Node);
     let standby = match reported.or_else(|| elect(Some(&owner))) {
         Some(ElectionResult::Node(node)) => Some(node),
         _ => None,
@@ -642,7 +650,7 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
     let owners: Vec<&str> = states.clone().filter_map(AnnouncementState::owner).collect();
     let is_routed = states.any(AnnouncementState::is_routed);
 
-    let mode = ForwardingMode::for_service(view.api_cache.groups(), service);
+    let mode = DsrMode::for_service(view.api_cache.groups(), service);
     let has_hints = view.api_cache.endpoints(key).any(|slice| slice.has_hints);
     let is_unnumbered = managed.vips.iter().any(|vip| {
         let owner = vip.announcement.owner().and_then(|owner| view.agents.get(owner));
@@ -651,32 +659,34 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
     let unusual_endpoint = view.unusual_endpoint(key).map(|endpoint| format!("off: {endpoint}"));
     let service_state = match mode {
         _ if is_unnumbered => Some("off: the node has no address of its own in the subnet"),
-        ForwardingMode::Never => Some("off: its group has directServerReturn: false"),
+        DsrMode::Never => Some("off: its group has directServerReturn: false"),
         _ if service.has_other_proxy => Some("off: it has the label service.kubernetes.io/service-proxy-name"),
         _ if has_hints && !service.is_traffic_local => Some("off: it has trafficDistribution or topology hints"),
-        ForwardingMode::Auto if service.is_sticky => {
-            Some("off: session affinity needs directServerReturn: true in its group")
-        }
-        ForwardingMode::Auto => unusual_endpoint.as_deref(),
-        ForwardingMode::Always => None,
+        DsrMode::Auto if service.is_sticky => Some("off: session affinity needs directServerReturn: true in its group"),
+        DsrMode::Auto => unusual_endpoint.as_deref(),
+        DsrMode::Always => None,
     };
 
-    let mut by_status = view.nodes_by_forwarding();
+    let fallback_nodes = add_fallback_facts(facts, view, service, managed);
+    let mut by_status = view.nodes_by_dsr();
     by_status.retain_mut(|(_, nodes)| {
-        nodes.retain(|node| is_routed || owners.contains(node));
+        nodes.retain(|node| (is_routed || owners.contains(node)) && !fallback_nodes.contains(node));
         !nodes.is_empty() && (service_state.is_some() || service.ports.iter().any(|port| mode.is_safe_for(port)))
     });
     for (status, nodes) in &by_status {
         let state = service_state.unwrap_or_else(|| match mode {
             _ if service.has_ftp_port() => "off: FTP needs all its ports on the same Pod",
-            ForwardingMode::Always if status.is_overridable() => "on: its group has directServerReturn: true",
+            DsrMode::Always if status.is_overridable() => "on: its group has directServerReturn: true",
             _ => status.message.trim_start_matches("forwarding is "),
         });
-        let nodes = text_if(by_status.len() > 1, format!("{}: ", join_first(nodes, 2, ", ")));
+        let nodes = text_if(
+            by_status.len() > 1 || !fallback_nodes.is_empty(),
+            format!("{}: ", join_first(nodes, 2, ", ")),
+        );
         facts.add("forwarding", nodes + state);
     }
 
-    if mode == ForwardingMode::Auto && service_state.is_none() && !by_status.is_empty() {
+    if mode == DsrMode::Auto && service_state.is_none() && !by_status.is_empty() {
         add_excluded_pods_fact(facts, view, service);
     }
 
@@ -689,6 +699,37 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
         };
         facts.add("forwarding", format!("not used for port {} ({cause})", port.port));
     }
+}
+
+/// Adds a fact for each port that nodes leave to kube-proxy, and returns those nodes.
+fn add_fallback_facts<'a>(
+    facts: &mut FactList,
+    view: &'a ClusterView<'_>,
+    service: &ManagedService,
+    managed: &ServiceView<'_>,
+) -> BTreeSet<&'a str> {
+    let is_own_port = |address: &SocketAddr| {
+        let mut ports = service.ports.iter().filter(|port| port.protocol == TCP);
+        managed.vips.iter().any(|vip| vip.ip == address.ip()) && ports.any(|port| port.port == address.port())
+    };
+    let mut nodes_by_port: BTreeMap<SocketAddr, Vec<&str>> = BTreeMap::new();
+    for (node, agent) in &view.agents {
+        let status = agent.status.filter(|_| agent.liveness == AgentLiveness::Reporting);
+        let ports = status.into_iter().flat_map(|status| &status.dsr_fallback_ports);
+        for port in ports.filter_map(|port| port.parse().ok()).filter(is_own_port) {
+            nodes_by_port.entry(port).or_default().push(node);
+        }
+    }
+
+    for (port, nodes) in nodes_by_port.iter().take(MAX_LISTED_PORTS) {
+        let nodes = join_first(nodes, 2, ", ");
+        let message = format!(
+            "{port} has fallen back to kube-proxy on {nodes}, because a NetworkPolicy or firewall admits nodes but not \
+             clients"
+        );
+        facts.add("forwarding", message);
+    }
+    nodes_by_port.into_values().flatten().collect()
 }
 
 /// Explains why a failover breaks more connections if some of a Service's Pods are on excluded nodes.
@@ -778,6 +819,8 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Result<Vec<Explanation
             _ => "so it would be routed",
         };
         facts.add("election", format!("no node has its subnet, {consequence}"));
+    } else if let Some(cause) = view.why_unpredictable() {
+        facts.add("election", format!("unknown: {cause}"));
     } else {
         let order = join_first(candidates, 6, " < ");
         facts.add("election", format!("{order} could announce it, in this order"));

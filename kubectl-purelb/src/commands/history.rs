@@ -10,12 +10,12 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::cluster_snapshot::parse_service_key;
-use crate::cluster_view::ClusterView;
-use crate::render::{
+use crate::cluster::snapshot::parse_service_key;
+use crate::output::render::{
     DASH, Report, TextStyle, TextTable, add_line, describe_move_cause, failed_read_lines, join_all, outage_note,
     text_if,
 };
+use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

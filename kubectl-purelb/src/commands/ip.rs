@@ -7,9 +7,9 @@ use decisions::placement::config::NodeConfig;
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::cluster_view::{AgentView, AnnouncementState, ClusterView};
 use crate::commands::nodes::find_node;
-use crate::render::{DASH, Report, TextStyle, TextTable, format_age, or_dash, pluralize};
+use crate::output::render::{DASH, Report, TextStyle, TextTable, format_age, or_dash, pluralize};
+use crate::view::{AgentView, AnnouncementState, ClusterView};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -31,7 +31,7 @@ struct InterfaceAddressRow {
     services: Vec<String>,
     /// Whether this is the control-plane VIP, which `lbnodeagent api-address` holds.
     #[serde(rename = "apiAddress", skip_serializing_if = "std::ops::Not::not")]
-    is_api_address: bool,
+    is_control_plane_vip: bool,
     /// The number of addresses that this row represents.
     count: u32,
     seconds: Option<i64>,
@@ -62,7 +62,7 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ip
     for (address, mut holders) in view.api_address_holders() {
         holders.retain(|holder| holder.is_current && is_selected(holder.node, address));
         rows.extend(holders.iter().map(|holder| InterfaceAddressRow {
-            is_api_address: true,
+            is_control_plane_vip: true,
             seconds: holder.since.map(|since| view.seconds_since(since)),
             ..interface_row(holder.node, holder.interface, Some(address.to_string()))
         }));
@@ -134,7 +134,7 @@ impl Report for IpReport {
         for row in &self.addresses {
             let holder = match (&row.address, row.services.is_empty()) {
                 (None, _) => "Services, routed".to_owned(),
-                (Some(_), true) if row.is_api_address => "the API server".to_owned(),
+                (Some(_), true) if row.is_control_plane_vip => "the API server".to_owned(),
                 (Some(_), true) => "the node".to_owned(),
                 (Some(_), false) => row.services.join(", "),
             };

@@ -9,10 +9,10 @@ use kube::ResourceExt;
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::cluster_view::{AgentLiveness, AgentView, ClusterView, ElectionResult};
-use crate::render::{
+use crate::output::render::{
     Report, TextColor, TextStyle, TextTable, add_line, format_age, join_all, join_first, or_dash, text_if,
 };
+use crate::view::{AgentLiveness, AgentView, ClusterView, ElectionResult};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -229,9 +229,23 @@ pub fn find_node<'v>(view: &'v ClusterView<'_>, prefix: &str) -> Result<&'v str>
 /// Simulates the loss of a node.
 ///
 /// # Errors
-/// If there is no such node.
+/// If there is no such node, or the elections can't be predicted.
 pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimulation> {
     let node = find_node(view, prefix)?;
+    if let Some(cause) = view.why_unpredictable() {
+        bail!("cannot predict where the VIPs of {node} would move, because {cause}");
+    }
+    Ok(compare_elections(view, node))
+}
+
+/// Returns the addresses that no node would announce without `node`, each with the reason.
+pub(crate) fn lost_addresses(view: &ClusterView<'_>, node: &str) -> Vec<String> {
+    let lost = compare_elections(view, node).lost.into_iter();
+    lost.map(|lost| format!("{} ({})", lost.address, lost.reason)).collect()
+}
+
+/// Runs the elections with and without `node`.
+fn compare_elections(view: &ClusterView<'_>, node: &str) -> DrainSimulation {
     let without_node = view.run_elections(Some(node), None);
 
     let mut moves = Vec::new();
@@ -251,24 +265,16 @@ pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimul
         moves.push(SimulatedMove { address, to });
     }
 
-    Ok(DrainSimulation {
+    DrainSimulation {
         node: node.to_owned(),
         moves,
         lost,
-    })
+    }
 }
 
 impl NodesReport {
     pub fn is_healthy(&self) -> bool {
         self.nodes.iter().all(|row| row.is_healthy)
-    }
-}
-
-impl DrainSimulation {
-    /// The addresses that no node would announce, each with the reason.
-    pub fn lost_addresses(&self) -> Vec<String> {
-        let lost = self.lost.iter();
-        lost.map(|lost| format!("{} ({})", lost.address, lost.reason)).collect()
     }
 }
 

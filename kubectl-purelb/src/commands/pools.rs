@@ -7,14 +7,14 @@ use std::net::IpAddr;
 use crds::pool::{AddressRange, ip_from_u128, ip_to_u128};
 use crds::servicegroup::{Group, Source};
 use crds::{Announce, Family, ServiceKey};
-use decisions::allocation::group_validation::GroupValidity;
+use decisions::allocation::groups::validation::GroupValidity;
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::cluster_view::{AgentView, ClusterView, ServicesByAddress};
-use crate::render::{
+use crate::output::render::{
     DASH, Report, TextColor, TextStyle, TextTable, add_line, format_count, join_first, or_dash, pluralize, usage_bar,
 };
+use crate::view::{AgentView, ClusterView, ServicesByAddress};
 
 /// Options of `pools`.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -198,6 +198,18 @@ fn usage_by_namespace<'a>(view: &'a ClusterView<'_>) -> BTreeMap<&'a str, Vec<Na
 }
 
 impl GroupRow {
+    /// The namespaces that have reached `maxAddressesPerNamespace` in one IP family.
+    pub(crate) fn namespaces_at_limit(&self) -> impl Iterator<Item = &str> {
+        let limit = self
+            .max_addresses_per_namespace
+            .map_or(usize::MAX, |limit| limit as usize);
+        let at_limit = self
+            .namespaces
+            .iter()
+            .filter(move |row| row.ipv4.max(row.ipv6) >= limit);
+        at_limit.map(|row| row.namespace.as_str())
+    }
+
     /// Renders the usage by namespace, with one line per IP family. The result is empty unless the group has a limit or
     /// several namespaces use it.
     fn render_namespaces(&self, style: TextStyle) -> String {

@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::lbnode::ForwardingStatus;
-use decisions::allocation::ingress_ownership::IngressOwnership;
+use crds::lbnode::DsrStatus;
+use decisions::allocation::service_status::ingress_ownership::IngressOwnership;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::cluster_snapshot::ClusterSnapshot;
-use crate::cluster_view::{AgentView, AnnouncementState, ClusterView, ServiceView, Symptom};
+use crate::cluster::snapshot::ClusterSnapshot;
 use crate::commands::{events, pools};
 use crate::finding::{self, ProblemCounts};
-use crate::render::{
+use crate::output::render::{
     Report, TextColor, TextStyle, add_line, describe_move_cause, failed_read_lines, format_age, format_count, join_all,
     join_first, pluralize, terminal_line, text_if, usage_bar,
 };
+use crate::view::{AgentView, AnnouncementState, ClusterView, ServiceView, Symptom};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -34,11 +34,11 @@ pub struct StatusReport {
     pub(crate) allocator: AllocatorSummary,
     pub(crate) agents: AgentSummary,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) api_addresses: Vec<ApiAddressSummary>,
+    pub(crate) api_addresses: Vec<ControlPlaneVipSummary>,
     pub(crate) addresses: AddressSummary,
     pub(crate) groups: Vec<GroupSummary>,
     pub(crate) routing: RoutingSummary,
-    pub(crate) forwarding: Vec<ForwardingSummary>,
+    pub(crate) forwarding: Vec<DsrSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_move: Option<events::EventRow>,
     #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
@@ -110,7 +110,7 @@ impl AgentSummary {
 /// A control-plane VIP, which `lbnodeagent api-address` holds.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ApiAddressSummary {
+pub(crate) struct ControlPlaneVipSummary {
     address: IpAddr,
     holders: Vec<String>,
     /// The age of the holder's last report, if its agent is not running.
@@ -118,7 +118,7 @@ pub(crate) struct ApiAddressSummary {
     stale_seconds: Option<i64>,
 }
 
-impl ApiAddressSummary {
+impl ControlPlaneVipSummary {
     fn describe(&self, style: TextStyle) -> String {
         let address = self.address;
         let holders = join_first(&self.holders, 3, " and ");
@@ -198,9 +198,9 @@ impl RoutingSummary {
 
 /// A forwarding status, and the number of nodes that report it.
 #[derive(Debug, Serialize)]
-pub(crate) struct ForwardingSummary {
+pub(crate) struct DsrSummary {
     #[serde(flatten)]
-    status: ForwardingStatus,
+    status: DsrStatus,
     nodes: usize,
 }
 
@@ -222,11 +222,11 @@ pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
         traffic_gaps: view.traffic_gaps(),
         allocator: summarize_allocator(view.cluster),
         agents: summarize_agents(view),
-        api_addresses: summarize_api_addresses(view),
+        api_addresses: summarize_control_plane_vips(view),
         addresses: summarize_addresses(view),
         groups: groups.into_iter().map(summarize_group).collect(),
         routing: summarize_routing(view),
-        forwarding: summarize_forwarding(view),
+        forwarding: summarize_dsr(view),
         last_move,
         failures: describe_failures(view),
         last_move_age: last_move_age.unwrap_or_default(),
@@ -277,10 +277,10 @@ fn summarize_agents(view: &ClusterView<'_>) -> AgentSummary {
     }
 }
 
-fn summarize_api_addresses(view: &ClusterView<'_>) -> Vec<ApiAddressSummary> {
+fn summarize_control_plane_vips(view: &ClusterView<'_>) -> Vec<ControlPlaneVipSummary> {
     let summaries = view.api_address_holders().into_iter().map(|(address, holders)| {
         let stale = holders.first().filter(|holder| !holder.is_current);
-        ApiAddressSummary {
+        ControlPlaneVipSummary {
             address,
             holders: holders.iter().map(|holder| holder.node.to_owned()).collect(),
             stale_seconds: stale.map(|holder| view.seconds_since(holder.renewed)),
@@ -327,12 +327,12 @@ fn summarize_group(group: pools::GroupRow) -> GroupSummary {
     }
 }
 
-fn summarize_forwarding(view: &ClusterView<'_>) -> Vec<ForwardingSummary> {
-    let summarize = |(status, nodes): (&ForwardingStatus, Vec<_>)| ForwardingSummary {
+fn summarize_dsr(view: &ClusterView<'_>) -> Vec<DsrSummary> {
+    let summarize = |(status, nodes): (&DsrStatus, Vec<_>)| DsrSummary {
         status: status.clone(),
         nodes: nodes.len(),
     };
-    view.nodes_by_forwarding().into_iter().map(summarize).collect()
+    view.nodes_by_dsr().into_iter().map(summarize).collect()
 }
 
 fn summarize_routing(view: &ClusterView<'_>) -> RoutingSummary {
@@ -426,7 +426,7 @@ impl Report for StatusReport {
             add("routing", &self.routing.describe());
         }
 
-        for ForwardingSummary { status, nodes } in &self.forwarding {
+        for DsrSummary { status, nodes } in &self.forwarding {
             let mut state = status.message.trim_start_matches("forwarding is ").to_owned();
             if status.is_fault() || status.is_flow_table_full() {
                 state = style.paint(TextColor::Yellow, &state);

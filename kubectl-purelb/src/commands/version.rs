@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cluster_snapshot::version_order;
-use crate::cluster_view::ClusterView;
-use crate::render::{Report, TextStyle, add_line, join_all, pluralize};
+use crate::cluster::snapshot::version_order;
+use crate::output::render::{Report, TextStyle, add_line, join_all, pluralize};
+use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -1,6 +1,8 @@
 //! `vips`: lists the addresses with their Services and nodes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::net::IpAddr;
 
 use crds::{Family, ServiceKey};
@@ -8,14 +10,14 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView, Symptom};
+use crate::cluster::subject::Subject;
 use crate::finding::{self, CodeProperty, Finding, Severity};
-use crate::render::{
+use crate::output::render::{
     Report, TextStyle, TextTable, add_line, failed_read_lines, format_age, or_dash, pluralize, short_node_names,
     text_if,
 };
-use crate::subject::Subject;
-use crate::verdict::{Health, PortVerdict};
+use crate::view::verdict::{Health, PortVerdict};
+use crate::view::{AnnouncementState, AssignedVip, ClusterView, ServiceView, Symptom};
 
 /// A state that is longer than this is printed below the table.
 const MAX_STATE_WIDTH: usize = 32;
@@ -97,6 +99,9 @@ pub struct VipRow {
     /// The percentage of TCP connection attempts that failed on the worst port.
     pub(crate) failed_percent: Option<u64>,
     pub(crate) state: String,
+    /// The health of each of `services`, if they share an address that has a problem.
+    #[serde(skip)]
+    shared_health: Vec<Health>,
 }
 
 /// The addresses that match the filter.
@@ -106,7 +111,7 @@ pub fn list_vips(view: &ClusterView<'_>, filter: &VipFilter) -> VipsReport {
     let mut vips = Vec::new();
     for (ip, holders) in view.services_by_address() {
         if holders.iter().any(|(key, _)| filter.selects_service(key)) {
-            vips.extend(address_row(view, &holders, standbys.get(&ip), &network_findings));
+            vips.extend(shared_address_row(view, &holders, standbys.get(&ip), &network_findings));
         }
     }
 
@@ -135,6 +140,27 @@ pub fn list_vips(view: &ClusterView<'_>, filter: &VipFilter) -> VipsReport {
         failed_reads: view.cluster.failed_read_messages(),
         short_node_names: short_node_names(view.agents.keys()),
     }
+}
+
+/// Builds an address's row. If one of several Services has a problem, that Service is listed first.
+fn shared_address_row(
+    view: &ClusterView<'_>,
+    holders: &[(&ServiceKey, &AssignedVip)],
+    standby: Option<&String>,
+    network_findings: &[Finding],
+) -> Option<VipRow> {
+    let mut row = address_row(view, holders, standby, network_findings)?;
+    if holders.len() > 1 && row.health >= Health::Degraded {
+        let alone = holders.chunks(1);
+        let alone = alone.filter_map(|holder| address_row(view, holder, standby, network_findings));
+        let mut services: Vec<_> = take(&mut row.services)
+            .into_iter()
+            .zip(alone.map(|it| it.health))
+            .collect();
+        services.sort_by_key(|(_, health)| Reverse(Health::Unknown.max(*health)));
+        (row.services, row.shared_health) = services.into_iter().unzip();
+    }
+    Some(row)
 }
 
 fn address_row(
@@ -190,15 +216,23 @@ fn pending_row(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'
 }
 
 impl VipRow {
+    /// Returns each Service with its own health, which can be better than that of an address that it shares.
+    pub(crate) fn service_health(&self) -> impl Iterator<Item = (&String, Health)> {
+        let health = self.shared_health.iter().copied().chain(std::iter::repeat(self.health));
+        self.services.iter().zip(health)
+    }
+
     /// Sets the row's health and state from its traffic and findings. If some connections failed, but too few to be
-    /// conclusive, the row stays healthy and its state is "announced" instead of "ok".
+    /// conclusive, or if no Pod declares a `targetPort`, the row stays healthy and its state is "announced" instead of
+    /// "ok".
     fn set_verdict(&mut self, view: &ClusterView<'_>, keys: &[&ServiceKey], ip: IpAddr) {
         let ports: Vec<_> = keys
             .iter()
             .map(|key| view.family_verdict(key, Family::of(ip)))
             .collect();
         self.symptom = keys.iter().zip(&ports).map(|(key, port)| view.symptom(key, port)).min();
-        let is_suspect = ports.iter().any(PortVerdict::is_suspect);
+        let is_suspect = ports.iter().any(PortVerdict::is_suspect)
+            || keys.iter().any(|key| view.undeclared_target_port(key).is_some());
         let port = ports.into_iter().max_by_key(PortVerdict::rank).unwrap_or_default();
         self.failed_percent = port.shown_percent();
         let services = keys.iter().filter_map(|key| view.services.get_key_value(*key));

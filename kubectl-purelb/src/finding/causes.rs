@@ -7,8 +7,8 @@ use crds::{Family, ServiceKey, conflict};
 use super::codes::{CodeProperty, PLB305};
 use super::model::{Finding, Scope};
 use super::severity::Severity;
-use crate::cluster_view::{AssignedVip, ClusterView, ServiceView, Symptom};
-use crate::verdict::PortVerdict;
+use crate::view::verdict::PortVerdict;
+use crate::view::{AssignedVip, ClusterView, ServiceView, Symptom};
 
 /// A Service with its symptom.
 pub(crate) struct Diagnosis<'a> {

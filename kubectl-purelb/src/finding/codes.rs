@@ -7,12 +7,11 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 use strum::{Display, EnumIter, IntoEnumIterator as _};
-
-use super::severity::Severity;
-use crate::cluster_view::Symptom;
-
 pub use table::FindingCode;
 pub use table::FindingCode::*;
+
+use super::severity::Severity;
+use crate::view::Symptom;
 
 /// A section of the report. The areas are shown in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, EnumIter, Serialize)]

@@ -10,9 +10,9 @@ use serde::Serialize;
 
 use super::codes::{CodeProperty, FindingArea, FindingCode};
 use super::severity::Severity;
-use crate::cluster_view::Symptom;
-use crate::logs::contains_term;
-use crate::subject::Subject;
+use crate::cluster::subject::Subject;
+use crate::output::search::contains_term;
+use crate::view::Symptom;
 
 impl Severity {
     pub(crate) fn count_in(self, findings: &[Finding]) -> usize {

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use crds::source_ranges::RangeOrigin;
 use crds::{Family, ServiceKey};
 use decisions::placement::plan::ManagedService;
 
 use super::causes::Diagnosis;
-use crate::cluster_view::{AgentLiveness, AssignedVip, ClusterView, Symptom};
-use crate::render::{join_first, text_if};
-use crate::verdict::{Health, MIN_ATTEMPTS, PortVerdict, Verdict};
+use crate::output::render::{join_first, text_if};
+use crate::view::verdict::{Health, MIN_ATTEMPTS, PortVerdict, Verdict};
+use crate::view::{AgentLiveness, AssignedVip, ClusterView, Symptom};
 
 /// How long a router may keep sending to a VIP's former node, if it has missed the gratuitous ARP.
 const STALE_NEIGHBOR_SECONDS: i64 = 300;
@@ -80,7 +81,7 @@ pub(super) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &Port
         Verdict::NoReply => after_no_reply(view, key, service, port),
         Verdict::Unacknowledged => after_lost_replies(port, &managed.vips),
         Verdict::Answered => after_answers(port, view.idle_family(key)),
-        _ if port.counts.is_zero() => without_packets(view, &managed.vips),
+        _ if port.counts.is_zero() => without_packets(view, key, &managed.vips),
         _ => "Long-lived connections look like this. If new clients fail, check their address and port".to_owned(),
     };
     mention_latest_attempts(port, step)
@@ -135,8 +136,12 @@ fn after_no_reply(
     if let Some(node) = view.dead_nodes.iter().find(|node| service.has_pod_on(node)) {
         return format!("Check node {node}, which has a Pod and is unreachable");
     }
-    if service.is_restricted {
-        return "If real clients fail, check loadBalancerSourceRanges, then NetworkPolicies".to_owned();
+    if let Some(origin) = service.range_origin() {
+        let setting = match origin {
+            RangeOrigin::Field => "loadBalancerSourceRanges",
+            RangeOrigin::Annotation => "the source ranges annotation",
+        };
+        return format!("If real clients fail, check {setting}, then NetworkPolicies");
     }
 
     let mut failing = view.traffic_by_node(key).iter().map(|traffic| traffic.node);
@@ -184,7 +189,7 @@ fn after_answers(port: &PortVerdict<'_>, idle_family: Option<Family>) -> String 
     )
 }
 
-fn without_packets(view: &ClusterView<'_>, vips: &[AssignedVip]) -> String {
+fn without_packets(view: &ClusterView<'_>, key: &ServiceKey, vips: &[AssignedVip]) -> String {
     let Some(vip) = vips.first() else {
         return "If clients fail, check their address and port".to_owned();
     };
@@ -205,6 +210,13 @@ fn without_packets(view: &ClusterView<'_>, vips: &[AssignedVip]) -> String {
             "run {command} {ip} on a host in {subnet}: silence means that a switch, hypervisor or Wi-Fi drops \
              {protocol}, and a reply points to a firewall or DNS"
         )
+    };
+    let step = match view.undeclared_target_port(key) {
+        Some(port) => format!(
+            "check that the Pods listen on {} (targetPort), because they declare only {}. If they do, {step}",
+            port.target, port.declared
+        ),
+        None => step,
     };
     format!(
         "If clients fail, {step}. {}, and requests from nodes or from the last 6 s aren't counted",

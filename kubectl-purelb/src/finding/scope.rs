@@ -5,7 +5,7 @@ use crds::{Family, ServiceKey};
 use ipnet::IpNet;
 
 use super::model::Scope;
-use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
+use crate::view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
 
 impl Scope {
     pub(crate) fn includes(&self, view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> bool {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use strum::Display;
 
-use crate::render::{TextColor, TextStyle};
+use crate::output::render::{TextColor, TextStyle};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize)]
 #[serde(rename_all = "lowercase")]

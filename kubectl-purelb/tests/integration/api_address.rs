@@ -2,9 +2,9 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::SignedDuration;
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::{ip, status};
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::fixtures::{agent_status, cluster_with, codes_and_objects, finding_message, healthy_cluster, render_table};

@@ -1,13 +1,13 @@
 //! `check`: its report, its variants, and the explanations of its codes.
 
-use kubectl_purelb::cluster_snapshot::FailedRead;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::foreign_balancers::{configured_class, identify_balancer};
+use kubectl_purelb::cluster::snapshot::FailedRead;
+use kubectl_purelb::cluster::subject::Subject;
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
+use kubectl_purelb::commands::check::traffic;
 use kubectl_purelb::commands::{check, vips};
 use kubectl_purelb::finding::all_codes;
-use kubectl_purelb::foreign_balancers::{configured_class, identify_balancer};
-use kubectl_purelb::manifest_check::CheckedManifests;
-use kubectl_purelb::subject::Subject;
-use kubectl_purelb::traffic_check;
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::fixtures::{cluster_with, codes_and_objects, healthy_cluster, parse_input, render_table};
@@ -52,7 +52,7 @@ fn traffic_targets_need_tcp_and_endpoints() {
         "{kind: Service, metadata: {name: udp}, spec: {type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{port: 53, \
          protocol: UDP}]}}",
     ]);
-    let targets = traffic_check::probe_targets(&ClusterView::new(&cluster));
+    let targets = traffic::probe_targets(&ClusterView::new(&cluster));
     let names: Vec<(String, String)> = targets
         .iter()
         .map(|(to, key)| (to.to_string(), key.to_string()))
@@ -61,7 +61,7 @@ fn traffic_targets_need_tcp_and_endpoints() {
 
     let mut empty = healthy_cluster();
     empty.slices.clear();
-    assert!(traffic_check::probe_targets(&ClusterView::new(&empty)).is_empty());
+    assert!(traffic::probe_targets(&ClusterView::new(&empty)).is_empty());
 }
 
 #[test]

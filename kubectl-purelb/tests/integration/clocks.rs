@@ -1,8 +1,8 @@
 //! Agents and the allocator are judged by the API server's clock.
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use kubectl_purelb::clock_offsets::RenewedObject;
-use kubectl_purelb::cluster_snapshot::{ClockOffsets, ClusterSnapshot};
+use kubectl_purelb::cluster::clock_offsets::RenewedObject;
+use kubectl_purelb::cluster::snapshot::{ClockOffsets, ClusterSnapshot};
 use serde_json::{Value, json};
 
 use crate::fixtures::{NOW, agent_status, codes_and_objects, finding_message, healthy_cluster};

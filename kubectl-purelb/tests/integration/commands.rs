@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::migration_plan::MigrationStrategy;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::{
-    all_contexts, bgp, check, drain, events, history, ip, migration_plan, nodes, pin, pools, status, version, vips,
+    all_contexts, bgp, check, drain, events, history, ip, nodes, pools, status, version, vips,
 };
-use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::migrate::plan::MigrationStrategy;
+use kubectl_purelb::migrate::{pin, plan};
+use kubectl_purelb::output::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::fixtures::{
@@ -78,7 +79,7 @@ fn move_picks_strategy_per_service() {
     let cluster = cluster_with(&objects.each_ref().map(String::as_str));
     let view = ClusterView::new(&cluster);
 
-    let plan = migration_plan::plan_migration(&view, &[], &BTreeSet::new());
+    let plan = plan::plan_migration(&view, &[], &BTreeSet::new());
     let steps: Vec<(String, MigrationStrategy)> = plan
         .steps
         .iter()
@@ -114,7 +115,7 @@ fn move_picks_strategy_per_service() {
 
     // A user who names the Service accepts another address.
     let named = BTreeSet::from([crds::ServiceKey::new("default", "node")]);
-    let plan = migration_plan::plan_migration(&view, &[], &named);
+    let plan = plan::plan_migration(&view, &[], &named);
     assert_eq!((plan.steps.len(), plan.skipped.len()), (1, 0));
     assert!(plan.describe().contains("gets ANOTHER ADDRESS"), "{}", plan.describe());
 }

@@ -1,11 +1,11 @@
 //! `check` and `explain` name the real cause of common mistakes, and stay silent about similar setups that work.
 
-use crds::lbnode::ForwardingReason::{ConnectionsFail, StatefulFirewall};
-use crds::lbnode::{AGENT_DOWN, ForwardingStatus};
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use crds::lbnode::DsrReason::{ConnectionsFail, StatefulFirewall};
+use crds::lbnode::{AGENT_DOWN, DsrStatus};
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
 use kubectl_purelb::commands::{check, explain, status};
-use kubectl_purelb::manifest_check::CheckedManifests;
+use kubectl_purelb::view::ClusterView;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -283,7 +283,7 @@ fn failing_dsr_connections_point_to_excluded_nodes() {
         (StatefulFirewall, true, false),
     ] {
         let mut cluster = healthy_cluster();
-        agent_status(&mut cluster, 0).forwarding = Some(ForwardingStatus::inactive(reason, "some fail"));
+        agent_status(&mut cluster, 0).forwarding = Some(DsrStatus::inactive(reason, "some fail"));
         let label = json!({"node.kubernetes.io/exclude-from-external-load-balancers": is_excluded.to_string()});
         set_fields(&mut cluster.nodes[2], "/metadata/labels", &label);
 

@@ -1,11 +1,17 @@
 //! The data of the dashboards.
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::dashboard_data::{self, DashboardData, build_dashboard};
+use kubectl_purelb::cluster::declared_ports::DeclaredPorts;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
+use kubectl_purelb::dashboard::data;
+use kubectl_purelb::dashboard::data::{DashboardData, build_dashboard};
+use kubectl_purelb::view::ClusterView;
 use serde_json::{Value, json};
 
-use crate::fixtures::{NOW, SERVICE_WITH_TYPO, assert_linear_in_vips, cluster_with, healthy_cluster, large_cluster};
+use crate::fixtures::{
+    NOW, SERVICE_WITH_TYPO, agent_status, assert_linear_in_vips, cluster_from, cluster_with, healthy_cluster,
+    large_cluster, objects_with,
+};
+use crate::traffic::{add_traffic, explain_web, second_line, with_counters};
 
 fn dashboard_of(cluster: &ClusterSnapshot) -> DashboardData {
     build_dashboard(&ClusterView::new(cluster), "prod-7")
@@ -164,7 +170,18 @@ fn timelines_join_history_and_current_state() {
             (text("b"), text("11:10"), text("11:20"), Some(112)),
         ]
     );
-    assert_eq!(spans("10.0.0.6"), [(None, text("11:01"), text("11:04"), None)]);
+    assert_eq!(
+        spans("10.0.0.6"),
+        [
+            (None, text("11:01"), text("11:03"), None),
+            (None, text("11:03"), text("11:04"), None)
+        ]
+    );
+    let shared = dashboard
+        .timelines
+        .iter()
+        .find(|it| it.address.to_string() == "10.0.0.6");
+    assert_eq!(shared.unwrap().spans[1].service.as_deref(), Some("shop/two"));
 
     // The latest first.
     assert_eq!(dashboard.timelines[0].address.to_string(), "10.0.0.1");
@@ -195,6 +212,117 @@ fn timeline_ends_with_unrecorded_owner() {
 }
 
 #[test]
+fn timeline_has_no_owner_where_none_is_recorded() {
+    let owners = |cluster: &ClusterSnapshot| {
+        let spans = dashboard_of(cluster).timelines.remove(0).spans.into_iter();
+        spans.map(|span| (span.node, span.until.is_some())).collect::<Vec<_>>()
+    };
+    let node_a = || Some("a".to_owned());
+
+    // The owner has had the address for 70 s, and the Service for an hour.
+    let mut cluster = healthy_cluster();
+    agent_status(&mut cluster, 0).moves.clear();
+    let given = json!({"what": "given", "service": "default/web"});
+    cluster.history = vec![history_entry("2026-01-01T11:00:00Z", "10.0.0.1", &given)];
+    assert_eq!(owners(&cluster), [(None, true), (node_a(), false)]);
+    cluster.history = vec![history_entry("2026-01-01T11:58:49Z", "10.0.0.1", &given)];
+    assert_eq!(owners(&cluster), [(node_a(), false)]);
+
+    // The node that took the address last no longer has it.
+    let mut cluster = healthy_cluster();
+    agent_status(&mut cluster, 0).announcing.clear();
+    cluster.services[0]
+        .status
+        .as_mut()
+        .unwrap()
+        .conditions
+        .as_mut()
+        .unwrap()
+        .pop();
+    assert_eq!(owners(&cluster).last(), Some(&(node_a(), true)));
+}
+
+#[test]
+fn assignments_do_not_displace_moves() {
+    let mut cluster = healthy_cluster();
+    let given = json!({"what": "given", "service": "shop/new"});
+    let entry = |number: usize| history_entry("2026-01-01T11:59:00Z", &format!("10.0.1.{number}"), &given);
+    cluster.history = (0..data::MAX_RECENT_EVENTS + 3).map(entry).collect();
+
+    let dashboard = dashboard_of(&cluster);
+    assert_eq!(dashboard.recent_events.last().unwrap().what, "moved");
+    assert_eq!(dashboard.left_out.events, 3);
+}
+
+#[test]
+fn failing_service_on_shared_vip_comes_first_and_alone() {
+    let mut objects = objects_with(&[]);
+    let names = ["web", "web-1"];
+    let originals = objects
+        .iter_mut()
+        .filter(|it| names.iter().any(|name| it["metadata"]["name"] == *name));
+    let mut copies = Vec::new();
+    for object in originals {
+        object["metadata"]["annotations"] = json!({"purelb.io/allow-shared-ip": "key"});
+        let copy = object
+            .to_string()
+            .replace("web", "api")
+            .replace("\"port\":80", "\"port\":81");
+        copies.push(serde_json::from_str(&copy).unwrap());
+    }
+    objects.extend(copies);
+    let mut cluster = with_counters(cluster_from(objects));
+    add_traffic(&mut cluster, "a", [60, 0, 60]);
+
+    let dashboard = json!(dashboard_of(&cluster));
+    assert_eq!(dashboard["vips"][0]["services"], json!(["default/web", "default/api"]));
+    assert_eq!(dashboard["serviceHealth"], json!({"default/web": "failing"}));
+    // The note about failed connections is shown and sorted as an error.
+    let finding = &dashboard["findings"][0];
+    assert_eq!([&finding["code"], &finding["severity"]], ["PLB449", "error"]);
+}
+
+#[test]
+fn undeclared_target_port_is_a_problem_only_after_refusals() {
+    let mut cluster = with_counters(cluster_with(&[
+        "{kind: EndpointSlice, metadata: {name: web-1, labels: {kubernetes.io/service-name: web}}, \
+         ports: [{port: 8081}], endpoints: [{nodeName: a, addresses: [10.244.0.2], conditions: {ready: true}}]}",
+    ]));
+    let state = |cluster: &mut ClusterSnapshot, ports: &[&str], refused: &[i32]| {
+        let declared = DeclaredPorts {
+            ports: ports.iter().map(ToString::to_string).collect(),
+            refused: refused.iter().copied().collect(),
+        };
+        cluster.declared_ports = [(crds::ServiceKey::new("default", "web"), declared)].into();
+        let vip = json!(dashboard_of(cluster).vips[0]);
+        format!("{} {}", vip["health"], vip["state"]).replace('"', "")
+    };
+
+    assert_eq!(state(&mut cluster, &["8081/TCP"], &[80]), "unknown ok");
+    assert_eq!(state(&mut cluster, &[], &[80]), "unknown ok");
+
+    // An idle gateway that declares only its metrics port looks like this too.
+    assert_eq!(state(&mut cluster, &["8080/TCP"], &[]), "unknown announced");
+    let text = explain_web(&cluster);
+    let hint =
+        "If clients fail, check that the Pods listen on 8081/TCP (targetPort), because they declare only 8080/TCP";
+    assert!(second_line(&text).starts_with(hint), "{text}");
+
+    assert_eq!(
+        state(&mut cluster, &["8080/TCP"], &[80]),
+        "degraded no Pod has the targetPort"
+    );
+    let text = explain_web(&cluster);
+    assert!(
+        second_line(&text).starts_with("PLB448") && !text.contains("switch"),
+        "{text}"
+    );
+
+    add_traffic(&mut cluster, "a", [60, 60, 0]);
+    assert_eq!(state(&mut cluster, &["8080/TCP"], &[80]), "healthy ok");
+}
+
+#[test]
 fn large_range_has_bounded_cell_count() {
     let group = |range: &str, subnet: &str| {
         format!(
@@ -222,7 +350,7 @@ fn dashboard_of_2000_vips_stays_small() {
     let text = serde_json::to_string(&dashboard).unwrap();
 
     assert_eq!((dashboard.vips.len(), dashboard.nodes.len()), (2_000, 50));
-    assert_eq!(dashboard.left_out, dashboard_data::OmittedCounts::default());
+    assert_eq!(dashboard.left_out, data::OmittedCounts::default());
     assert!(text.len() < 800_000, "{}", text.len());
 }
 
@@ -233,7 +361,7 @@ fn dashboard_time_grows_linearly_with_vips() {
 
 #[test]
 fn dashboard_of_huge_cluster_is_truncated() {
-    let mut cluster = large_cluster(dashboard_data::MAX_VIPS + 500, 3);
+    let mut cluster = large_cluster(data::MAX_VIPS + 500, 3);
     let name = "n".repeat(200);
     let moved = |number: usize| {
         let ip = format!("10.1.{}.{}", number / 256 % 256, number % 256);
@@ -247,15 +375,10 @@ fn dashboard_of_huge_cluster_is_truncated() {
     cluster.history = (0..3_000).map(moved).collect();
 
     let dashboard = dashboard_of(&cluster);
-    assert_eq!(
-        (dashboard.vips.len(), dashboard.left_out.vips),
-        (dashboard_data::MAX_VIPS, 500)
-    );
-    assert_eq!(dashboard.timelines.len(), dashboard_data::MAX_TIMELINES);
+    assert_eq!((dashboard.vips.len(), dashboard.left_out.vips), (data::MAX_VIPS, 500));
+    assert_eq!(dashboard.timelines.len(), data::MAX_TIMELINES);
     let spans: usize = dashboard.timelines.iter().map(|track| track.spans.len()).sum();
-    assert!(
-        spans <= dashboard_data::MAX_OWNER_SPANS && dashboard.recent_events.len() == dashboard_data::MAX_RECENT_EVENTS
-    );
+    assert!(spans <= data::MAX_OWNER_SPANS && dashboard.recent_events.len() == data::MAX_RECENT_EVENTS);
     assert!(dashboard.left_out.timelines > 0);
     let length = serde_json::to_string(&dashboard).unwrap().len();
     assert!(length < 4_000_000, "{length}");

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kubectl_purelb::dashboard_server::{
+use kubectl_purelb::dashboard::server::{
     AccessRules, DashboardRoute, RequestRejection, SnapshotCache, listen_on_loopback, serve_dashboard,
 };
+use kubectl_purelb::dashboard::ui::ReadPacer;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -16,7 +17,7 @@ use crate::fixtures::{cluster_with, healthy_cluster};
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
 fn authorize_request(method: &str, target: &str, hosts: &[&str]) -> Result<DashboardRoute, RequestRejection> {
-    let access = AccessRules::new(8479, TOKEN).unwrap();
+    let access = AccessRules::new(TOKEN).unwrap();
     let mut headers = http::HeaderMap::new();
     for host in hosts {
         headers.append("host", host.parse().unwrap());
@@ -31,7 +32,7 @@ fn server_requires_get_loopback_host_and_token() {
     for (target, route) in [
         ("/?", DashboardRoute::Html),
         ("/page?", DashboardRoute::DashboardJson),
-        ("/live?", DashboardRoute::EventStream),
+        ("/live?revision=7&", DashboardRoute::Update(Some(7))),
         (
             "/explain?what=shop%2Fweb&",
             DashboardRoute::Explain("shop/web".to_owned()),
@@ -45,7 +46,15 @@ fn server_requires_get_loopback_host_and_token() {
         );
     }
 
-    for host in ["localhost:8479", "LocalHost:8479", "[::1]:8479"] {
+    // A tunnel can change the port.
+    for host in [
+        "localhost:8479",
+        "LocalHost:8479",
+        "[::1]:8479",
+        "127.0.0.1:9000",
+        "127.0.0.1",
+        "[::1]",
+    ] {
         assert_eq!(
             authorize_request("GET", &with_token("/?"), &[host]),
             Ok(DashboardRoute::Html),
@@ -64,8 +73,8 @@ fn server_requires_get_loopback_host_and_token() {
     for hosts in [
         &[][..],
         &["evil.example:8479"],
-        &["127.0.0.1"],
-        &["127.0.0.1:80"],
+        &["evil.example"],
+        &["127.0.0.1:80@evil.example"],
         &["127.0.0.1:8479.evil.example"],
         &["127.0.0.1.evil.example:8479"],
         &["localhost.:8479"],
@@ -120,7 +129,7 @@ async fn start_server() -> (u16, Arc<SnapshotCache>) {
     let port = listener.local_addr().unwrap().port();
     let cache = Arc::new(SnapshotCache::new("prod-7", "default"));
     cache.publish(Ok(healthy_cluster()));
-    let access = AccessRules::new(port, TOKEN).unwrap();
+    let access = AccessRules::new(TOKEN).unwrap();
     tokio::spawn(serve_dashboard(listener, access, Arc::clone(&cache)));
     (port, cache)
 }
@@ -194,7 +203,7 @@ async fn html_is_self_contained_with_fresh_nonce() {
     let nonce = head.split("'nonce-").nth(1).unwrap().split('\'').next().unwrap();
     assert_eq!(nonce.len(), 32);
     assert_eq!(html.matches(&format!("nonce=\"{nonce}\"")).count(), 2);
-    assert!(!html.contains("{{") && html.contains("EventSource"));
+    assert!(!html.contains("{{") && html.contains("poll();"));
 
     // Nothing from elsewhere, and no way for a text to become markup.
     for part in [
@@ -246,70 +255,66 @@ async fn explain_and_simulate_routes_match_commands() {
     }
 }
 
-/// Reads until `text` has arrived.
-async fn read_until(stream: &mut TcpStream, text: &str) -> String {
-    let mut received = Vec::new();
-    let read_loop = async {
-        let mut bytes = [0; 4096];
-        loop {
-            let length = stream.read(&mut bytes).await.unwrap();
-            assert!(length > 0, "it ended: {}", String::from_utf8_lossy(&received));
-            received.extend_from_slice(&bytes[..length]);
-            let so_far = String::from_utf8_lossy(&received).into_owned();
-            if so_far.contains(text) {
-                return so_far;
-            }
-        }
-    };
-    timeout(Duration::from_mins(1), read_loop).await.unwrap()
+async fn poll_update(port: u16, revision: u64) -> Value {
+    let (_, body) = http_get(port, &format!("/live?revision={revision}&token={TOKEN}")).await;
+    serde_json::from_str(&body).unwrap()
 }
 
 #[tokio::test]
-async fn event_stream_sends_data_only_on_change() {
+async fn poll_has_age_of_snapshot_and_data_only_on_change() {
     let (port, cache) = start_server().await;
-    let head = format!("GET /live?token={TOKEN} HTTP/1.1\r\nHost: localhost:{port}\r\n\r\n");
-    let mut stream = send_request(port, &head).await;
-    let first = read_until(&mut stream, "event: page").await;
-    assert!(first.contains("text/event-stream"), "{first}");
-    // The open stream keeps the refresh loop running.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let first = poll_update(port, 0).await;
+    assert_eq!(first["page"]["header"]["cluster"], "prod-7");
+    assert!(first["ageMilliseconds"].as_u64().unwrap() >= 100, "{first}");
+    // A poll keeps the refresh loop running.
     timeout(Duration::from_mins(1), cache.wait_for_request()).await.unwrap();
 
     let mut later = healthy_cluster();
     later.now = "2026-01-01T12:00:02Z".parse().unwrap();
     cache.publish(Ok(later));
-    let unchanged = read_until(&mut stream, "2026-01-01T12:00:02Z").await;
-    assert!(
-        unchanged.contains("event: seen") && !unchanged.contains("event: page"),
-        "{unchanged}"
-    );
-
-    cache.publish(Err(anyhow::anyhow!("the API server does not answer")));
-    let body = read_until(&mut stream, "does not answer").await;
-    assert!(body.contains("event: trouble"), "{body}");
+    let unchanged = poll_update(port, 1).await;
+    assert_eq!(unchanged["time"], "2026-01-01T12:00:02Z");
+    assert!(unchanged["page"].is_null(), "{unchanged}");
 
     cache.publish(Ok(cluster_with(&[
         "{kind: ServiceGroup, metadata: {name: second, namespace: purelb}, spec: {local: {v4pool: {pool: 10.0.1.1, \
          subnet: 10.0.0.0/16}}}}",
     ])));
-    let changed = read_until(&mut stream, "second").await;
-    assert!(changed.contains("event: page"), "{changed}");
+    let changed = poll_update(port, 1).await;
+    assert_eq!(changed["revision"], 2);
+    assert_eq!(changed["page"]["groups"][1]["name"], "second");
 }
 
 #[tokio::test]
-async fn excess_streams_and_long_headers_are_rejected() {
-    let (port, _cache) = start_server().await;
-    let head = format!("GET /live?token={TOKEN} HTTP/1.1\r\nHost: localhost:{port}\r\n\r\n");
-    let mut open = Vec::new();
-    for _ in 0..16 {
-        let mut stream = send_request(port, &head).await;
-        read_until(&mut stream, "event: page").await;
-        open.push(stream);
+async fn outage_keeps_last_data_but_explains_nothing() {
+    let (port, cache) = start_server().await;
+    cache.publish(Err(anyhow::anyhow!("the API server does not answer")));
+
+    let update = poll_update(port, 0).await;
+    assert_eq!(update["error"], "the API server does not answer");
+    assert_eq!(update["page"]["vips"][0]["address"], "10.0.0.1");
+    for target in ["/explain?what=web", "/simulate?node=a"] {
+        let (head, body) = http_get(port, &format!("{target}&token={TOKEN}")).await;
+        assert!(
+            head.starts_with("http/1.1 503") && body.contains("does not answer"),
+            "{body}"
+        );
     }
+}
 
-    let mut stream = send_request(port, &head).await;
-    read_until(&mut stream, "503").await;
-    drop(open);
+#[test]
+fn only_repeated_slow_reads_delay_the_next() {
+    let mut pacer = ReadPacer::default();
+    for (read, pause) in [(1, 0), (1, 4), (25, 4), (1, 4), (5, 4), (6, 20)] {
+        pacer.record_read(Duration::from_secs(read));
+        assert_eq!(pacer.pause().as_secs(), pause, "after {read} s");
+    }
+}
 
+#[tokio::test]
+async fn long_headers_are_rejected() {
+    let (port, _cache) = start_server().await;
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let long = format!(
         "GET / HTTP/1.1\r\nHost: localhost:{port}\r\nA: {}",

@@ -1,9 +1,9 @@
 //! Findings about distributions of Kubernetes.
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
 use kubectl_purelb::commands::check::{check_before_install, check_manifests};
-use kubectl_purelb::manifest_check::CheckedManifests;
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{cluster_with, codes_and_objects, finding_message, parse_input, render_table};
 

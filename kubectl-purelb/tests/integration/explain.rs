@@ -1,13 +1,13 @@
 //! `explain`, and the details that the programs' state adds.
 
-use crds::lbnode::ForwardingStatus;
+use crds::lbnode::DsrStatus;
 use crds::state::AgentState;
 use decisions::placement::node_problem::{KubeProxyFault, ServiceProxy};
-use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, StateResponses};
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::{events, explain, nodes, pin, vips};
-use kubectl_purelb::render::{Report, TextStyle};
-use kubectl_purelb::support_bundle;
+use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, StateResponses};
+use kubectl_purelb::commands::{events, explain, nodes, support_bundle, vips};
+use kubectl_purelb::migrate::pin;
+use kubectl_purelb::output::render::{Report, TextStyle};
+use kubectl_purelb::view::ClusterView;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
@@ -323,7 +323,7 @@ fn explain_names_why_service_is_not_forwarded() {
             (value, changed) => *value = changed,
         }
         let mut cluster = cluster_from(objects);
-        agent_status(&mut cluster, 0).forwarding = Some(ForwardingStatus::active());
+        agent_status(&mut cluster, 0).forwarding = Some(DsrStatus::active());
 
         let report = explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap();
         let text = render_table(&report);

@@ -1,9 +1,9 @@
 //! `check --strict -f` passes a file that fixes a problem, so that a CI pipeline can apply it.
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
 use kubectl_purelb::commands::check::{CheckReport, check_manifests};
-use kubectl_purelb::manifest_check::CheckedManifests;
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{cluster_with, codes_and_objects, parse_input, render_table};
 

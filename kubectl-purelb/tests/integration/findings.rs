@@ -1,14 +1,14 @@
 //! Each problem of a cluster leads to its finding.
 
-use crds::problem::ProblemReason;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crds::problem::ProblemReason;
 use decisions::placement::node_problem::{KubeProxyFault, ServiceProxy};
-use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
 use kubectl_purelb::commands::{explain, pools};
 use kubectl_purelb::finding::{Finding, collect_findings};
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{
     NOW, agent_status, cluster_with, codes_and_objects, finding_message, healthy_cluster, render_table,
@@ -305,10 +305,8 @@ fn node_faults_get_findings() {
         (
             "a port that is closed",
             |cluster| {
-                agent_status(cluster, 0).problem = Some(format!(
-                    "the agent does not {}: b",
-                    crds::legacy_text::CLOSED_PORT_MARKER
-                ));
+                agent_status(cluster, 0).problem =
+                    Some("the agent does not answer this node on UDP port 7935: b".into());
             },
             "PLB213",
             "UDP port 7935",
@@ -322,7 +320,7 @@ fn node_faults_get_findings() {
         (
             "a port filter that the kernel refuses",
             |cluster| {
-                agent_status(cluster, 0).problem = Some(crds::legacy_text::OPEN_PORTS_MARKER.to_owned());
+                agent_status(cluster, 0).problem = Some("all ports of this node are open".to_owned());
             },
             "PLB219",
             "all ports of this node are open",
@@ -340,16 +338,15 @@ fn node_faults_get_findings() {
         (
             "a switch that prevents forwarding",
             |cluster| {
-                let reason = crds::lbnode::ForwardingReason::DscpRewritten;
-                agent_status(cluster, 0).forwarding =
-                    Some(crds::lbnode::ForwardingStatus::inactive(reason, "another DSCP"));
+                let reason = crds::lbnode::DsrReason::DscpRewritten;
+                agent_status(cluster, 0).forwarding = Some(crds::lbnode::DsrStatus::inactive(reason, "another DSCP"));
             },
             "PLB215",
             "DSR is off: another DSCP",
         ),
         (
             "a full flow table",
-            |cluster| agent_status(cluster, 0).forwarding = Some(crds::lbnode::ForwardingStatus::flow_table_full()),
+            |cluster| agent_status(cluster, 0).forwarding = Some(crds::lbnode::DsrStatus::flow_table_full()),
             "PLB216",
             "the flow table is full",
         ),
@@ -450,6 +447,19 @@ fn unusable_nodes_and_pods_get_findings() {
             NO_EDIT,
             "PLB103",
             "ImagePullBackOff: no such image",
+        ),
+        (
+            "the gossip key is missing",
+            vec![
+                "{kind: Pod, metadata: {name: lbnodeagent-x, namespace: purelb, labels: {component: lbnodeagent}}, \
+                 spec: {containers: []}, status: {containerStatuses: [
+                {name: lbnodeagent, image: x, imageID: '', ready: false, restartCount: 0, \
+                    state: {waiting: {reason: CreateContainerConfigError}}}]}}"
+                    .to_owned(),
+            ],
+            NO_EDIT,
+            "PLB103",
+            "The allocator creates the Secret purelb-memberlist",
         ),
         (
             "the only LBNodeAgent is for other nodes",

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, DEFAULT_NAMESPACE};
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, DEFAULT_NAMESPACE};
 use kubectl_purelb::finding::collect_findings;
-use kubectl_purelb::input_files::{InputFiles, YamlDocument, parse_documents};
-use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::input::files::{InputFiles, YamlDocument, parse_documents};
+use kubectl_purelb::output::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::view::ClusterView;
 use serde_json::{Value, json};
 
 /// The time of all snapshots.
@@ -196,7 +196,7 @@ pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
         objects.push(
             json!({"kind": "LBNode", "metadata": {"name": name, "namespace": "purelb"}, "spec": {},
             "status": {"version": "0.1.0", "members": nodes, "renewed": "2026-01-01T11:59:30Z",
-                "local": announced.len(),
+                "local": announced.len(), "election": {"reachesPods": true, "noRoutingDaemon": true},
                 "interfaces": [{"name": "eth0", "subnets": [format!("{node_ip}/8")]}],
                 "announcing": [{"interface": "eth0", "addresses": announced}]}}),
         );
@@ -281,7 +281,7 @@ fn healthy_lbnode(name: &str, index: usize) -> Value {
         "metadata": {"name": name, "namespace": "purelb"},
         "spec": {},
         "status": {"version": "0.1.0", "members": 3, "renewed": "2026-01-01T11:59:30Z",
-            "configuration": "purelb/default",
+            "configuration": "purelb/default", "election": {"reachesPods": true, "noRoutingDaemon": true},
             "interfaces": [{"name": "eth0", "subnets": [ip]}], "local": 0, "routed": 0},
     })
 }
@@ -321,4 +321,8 @@ pub(crate) fn finding_message(cluster: &ClusterSnapshot, code: &str) -> String {
 
 pub(crate) fn agent_status(cluster: &mut ClusterSnapshot, index: usize) -> &mut crds::LBNodeStatus {
     cluster.lbnodes[index].status.as_mut().unwrap()
+}
+
+pub(crate) fn election_flags(cluster: &mut ClusterSnapshot, index: usize) -> &mut crds::lbnode::ElectionFlags {
+    &mut agent_status(cluster, index).election.as_mut().unwrap().flags
 }

@@ -13,6 +13,7 @@ mod node_selectors;
 mod purelb;
 mod remarks;
 mod required_annotations;
+mod reserved_pools;
 mod services;
 mod step_order;
 mod untrusted_input;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use kubectl_purelb::kubeconfig::find_windows_home;
+use kubectl_purelb::cluster::kubeconfig::find_windows_home;
 
 #[test]
 fn first_windows_home_with_a_kubeconfig_wins() {

@@ -1,27 +1,31 @@
 //! Services with `externalTrafficPolicy: Local`, with and without forwarding: their owner, drains and findings.
 
-use crds::lbnode::{ForwardingReason, ForwardingStatus, QUERIES_OFF_CAUSE};
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::{drain, explain};
+use crds::lbnode::{DsrStatus, ElectionFlags};
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
+use kubectl_purelb::commands::{drain, explain, nodes, vips};
+use kubectl_purelb::view::ClusterView;
 
-use crate::fixtures::{agent_status, cluster_with, codes_and_objects, render_wide};
+use crate::fixtures::{agent_status, cluster_with, codes_and_objects, election_flags, render_wide};
+
+fn dsr_flags(reaches_pods: bool, dsr_failed: bool) -> ElectionFlags {
+    ElectionFlags {
+        reaches_pods,
+        dsr_failed,
+        ..ElectionFlags::default()
+    }
+}
 
 /// Each state, and whether nodes forward in it.
-fn forwarding_states() -> [(ForwardingStatus, bool); 6] {
-    let inactive = ForwardingStatus::inactive;
+fn dsr_states() -> [(ElectionFlags, bool); 3] {
     [
-        (ForwardingStatus::active(), true),
-        (inactive(ForwardingReason::Idle, "no probe yet"), true),
-        (inactive(ForwardingReason::Disabled, QUERIES_OFF_CAUSE), false),
-        (inactive(ForwardingReason::NoKubeProxy, "eBPF"), false),
-        (inactive(ForwardingReason::KernelRefused, "no module"), false),
-        (inactive(ForwardingReason::PacketsDropped, "a switch"), false),
+        (dsr_flags(true, false), true),
+        (dsr_flags(false, false), false),
+        (dsr_flags(true, true), false),
     ]
 }
 
 /// The only Pod of `web` is on node b. Node a ranks first, and reports the VIP.
-fn local_cluster(forwarding: &ForwardingStatus, group_fields: &str) -> ClusterSnapshot {
+fn local_cluster(flags: ElectionFlags, group_fields: &str) -> ClusterSnapshot {
     let slice = "{kind: EndpointSlice, metadata: {name: web-1, labels: {kubernetes.io/service-name: web}},
         endpoints: [{nodeName: b, addresses: [10.244.0.2], conditions: {ready: true}}]}";
     let group = format!(
@@ -32,7 +36,8 @@ fn local_cluster(forwarding: &ForwardingStatus, group_fields: &str) -> ClusterSn
     let mut cluster = cluster_with(&[slice, &group]);
     cluster.services[0].spec.as_mut().unwrap().external_traffic_policy = Some("Local".to_owned());
     for index in 0..3 {
-        agent_status(&mut cluster, index).forwarding = Some(forwarding.clone());
+        agent_status(&mut cluster, index).forwarding = Some(DsrStatus::active());
+        *election_flags(&mut cluster, index) = flags;
     }
     cluster
 }
@@ -48,9 +53,9 @@ fn is_reported(cluster: &ClusterSnapshot) -> bool {
 
 #[test]
 fn only_pod_nodes_are_ranked_without_forwarding() {
-    for (state, forwards) in forwarding_states() {
-        let cluster = local_cluster(&state, "");
-        let output = render_wide(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
+    for (state, forwards) in dsr_states() {
+        let cluster = local_cluster(state, "");
+        let output = explain_web(&cluster);
         let expected = if forwards {
             "Election:   b < a < c → b"
         } else {
@@ -60,37 +65,103 @@ fn only_pod_nodes_are_ranked_without_forwarding() {
     }
 }
 
+fn explain_web(cluster: &ClusterSnapshot) -> String {
+    render_wide(&explain::explain_target(&ClusterView::new(cluster), "web", "default").unwrap())
+}
+
+/// An agent that has seen a conntrack helper reports that DSR is on, but gossips that it doesn't reach Pods.
+#[test]
+fn pod_node_wins_if_one_node_with_active_dsr_does_not_reach_pods() {
+    let mut cluster = local_cluster(dsr_flags(true, false), ", directServerReturn: true");
+    assert!(explain_web(&cluster).contains("→ a\n"));
+
+    election_flags(&mut cluster, 2).reaches_pods = false;
+    let output = explain_web(&cluster);
+    assert!(output.contains("Election:   b → b"), "{output}");
+}
+
+#[test]
+fn demoted_nodes_are_ranked_by_their_penalties() {
+    let mut cluster = local_cluster(dsr_flags(true, false), ", directServerReturn: true");
+    for (index, penalty) in [(0, 5), (2, 1)] {
+        let status = agent_status(&mut cluster, index);
+        let subnet = status.interfaces[0].subnets[0].clone();
+        status.election.as_mut().unwrap().penalties.insert(subnet, penalty);
+    }
+    let output = explain_web(&cluster);
+    assert!(output.contains("b < c < a → b"), "{output}");
+}
+
+#[test]
+fn nothing_is_predicted_if_an_agent_reports_no_election_inputs() {
+    const CAUSE: &str = "no election inputs are reported by c";
+    let mut cluster = local_cluster(dsr_flags(true, false), "");
+    agent_status(&mut cluster, 2).election = None;
+    let view = ClusterView::new(&cluster);
+
+    let output = explain_web(&cluster);
+    assert!(
+        output.contains("Node:       a, eth0") && output.contains(CAUSE),
+        "{output}"
+    );
+    assert!(!output.contains("→ b") && !output.contains("Standby:"), "{output}");
+    let output = render_wide(&explain::explain_target(&view, "10.0.0.9", "default").unwrap());
+    assert!(output.contains(CAUSE), "{output}");
+
+    let rows = serde_json::to_value(vips::list_vips(&view, &vips::VipFilter::default())).unwrap();
+    assert_eq!(rows["vips"][0]["owner"], "a");
+    assert!(rows["vips"][0]["standby"].is_null());
+    assert!(
+        nodes::simulate_drain(&view, "a")
+            .unwrap_err()
+            .to_string()
+            .contains(CAUSE)
+    );
+    assert!(drain::broken_connections_warning(&view, "a").unwrap().contains(CAUSE));
+    assert_eq!(drain::predict_outage(&view, "a").unwrap(), None);
+}
+
+#[test]
+fn drain_of_the_only_node_in_a_subnet_is_an_outage_without_election_inputs() {
+    let mut cluster = local_cluster(dsr_flags(true, false), "");
+    for index in 0..3 {
+        let status = agent_status(&mut cluster, index);
+        status.election = None;
+        status.interfaces.retain(|_| index == 1);
+    }
+    assert!(
+        drain::predict_outage(&ClusterView::new(&cluster), "b")
+            .unwrap()
+            .is_some()
+    );
+}
+
 #[test]
 fn explain_says_why_the_pod_node_wins() {
     const PIN: &str = ", preferredNodes: [{weight: 1, preference: {matchExpressions: [{key: storage, operator: \
                        DoesNotExist}]}}]";
     const HELD_DOWN: &str = "→ b (it has a Pod, which is required because DSR failed recently on a)";
 
-    for (affinity_of_a, group_fields, expected) in [
-        (Some("Preferred"), "", "→ b (it has a Pod)"),
-        (Some("Preferred"), ", directServerReturn: true", "→ a\n"),
-        (Some("Preferred"), PIN, "→ a\n"),
-        (Some("Required"), PIN, HELD_DOWN),
+    for (has_failed, group_fields, expected) in [
+        (false, "", "→ b (it has a Pod)"),
+        (false, ", directServerReturn: true", "→ a\n"),
+        (false, PIN, "→ a\n"),
+        (true, PIN, HELD_DOWN),
     ] {
-        let mut cluster = local_cluster(&ForwardingStatus::active(), group_fields);
+        let mut cluster = local_cluster(dsr_flags(true, false), group_fields);
         label_pod_node(&mut cluster, "storage");
-        for (index, affinity) in [affinity_of_a, Some("Preferred"), Some("Preferred")]
-            .into_iter()
-            .enumerate()
-        {
-            agent_status(&mut cluster, index).pod_affinity = affinity.map(ToOwned::to_owned);
-        }
+        election_flags(&mut cluster, 0).dsr_failed = has_failed;
 
-        let output = render_wide(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
-        assert!(output.contains(expected), "{affinity_of_a:?}{group_fields}: {output}");
+        let output = explain_web(&cluster);
+        assert!(output.contains(expected), "{has_failed}{group_fields}: {output}");
     }
 }
 
 #[test]
 fn drain_of_pod_node_is_an_outage_without_forwarding() {
-    for (state, forwards) in forwarding_states() {
+    for (state, forwards) in dsr_states() {
         for (group_fields, forwards) in [("", forwards), (", directServerReturn: false", false)] {
-            let cluster = local_cluster(&state, group_fields);
+            let cluster = local_cluster(state, group_fields);
             let view = ClusterView::new(&cluster);
             assert_eq!(drain::predict_outage(&view, "a").unwrap(), None);
 
@@ -103,8 +174,8 @@ fn drain_of_pod_node_is_an_outage_without_forwarding() {
 
 #[test]
 fn excluded_pod_node_is_reported_without_forwarding() {
-    for (state, forwards) in forwarding_states() {
-        let mut cluster = local_cluster(&state, "");
+    for (state, forwards) in dsr_states() {
+        let mut cluster = local_cluster(state, "");
         assert!(!is_reported(&cluster), "{state:?}");
 
         label_pod_node(&mut cluster, drain::EXCLUDE_LABEL);
@@ -123,8 +194,8 @@ fn excluded_pod_node_is_reported_without_forwarding() {
 #[test]
 fn unselected_pod_node_is_reported_without_forwarding() {
     let selector = ", nodeSelector: {matchExpressions: [{key: storage, operator: DoesNotExist}]}";
-    for (state, forwards) in forwarding_states() {
-        let mut cluster = local_cluster(&state, selector);
+    for (state, forwards) in dsr_states() {
+        let mut cluster = local_cluster(state, selector);
         label_pod_node(&mut cluster, "storage");
         assert_eq!(is_reported(&cluster), !forwards, "{state:?}");
     }
@@ -132,7 +203,7 @@ fn unselected_pod_node_is_reported_without_forwarding() {
 
 #[test]
 fn pod_node_needs_an_agent_except_during_a_restart() {
-    let mut cluster = local_cluster(&ForwardingStatus::active(), "");
+    let mut cluster = local_cluster(dsr_flags(true, false), "");
     agent_status(&mut cluster, 1).withdrawn = true;
     assert!(!is_reported(&cluster));
 

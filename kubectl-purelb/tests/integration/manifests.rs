@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use kubectl_purelb::cli::Cli;
-use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::check;
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
 use kubectl_purelb::dispatch::{CommandOutcome, run_command};
-use kubectl_purelb::input_files::InputFiles;
-use kubectl_purelb::manifest_check::CheckedManifests;
-use kubectl_purelb::render::{Report, TextStyle};
+use kubectl_purelb::input::files::InputFiles;
+use kubectl_purelb::output::render::{Report, TextStyle};
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{empty_cluster, parse_input};
 
@@ -94,6 +94,14 @@ fn invalid_object_error_names_the_field() {
         (
             purelb_manifest("LBNodeAgent", "{local: {localinterface: eth0}}"),
             "write localInterface",
+        ),
+        (
+            purelb_manifest("LBNodeAgent", "{local: {dummyInterface: 'lo:vip'}}"),
+            "dummyInterface is not a valid interface name",
+        ),
+        (
+            purelb_manifest("LBNodeAgent", "{local: {extlbint: default}}"),
+            "extlbint is not a valid interface name",
         ),
         (neighbor("address: 10.0.0.1"), "neighbors[0].as is missing"),
         (neighbor("address: 10.0.0.1, as: internal"), "as must match"),
@@ -186,6 +194,8 @@ fn valid_objects_pass_all_rules() {
             "LBNodeAgent",
             "{bgp: {as: 4294967295, neighbors: [{interface: eth0, as: external}, {address: 'fd00::1', as: 2}]}}",
         ),
+        purelb_manifest("LBNodeAgent", "{local: {dummyInterface: lb_1.a-b, extlbint: ''}}")
+            .replace("name: a", "name: b"),
         service_manifest(
             "ports: [{name: a, port: 53, targetPort: dns}, {name: b, port: 53, protocol: UDP}], \
              loadBalancerSourceRanges: [10.0.0.1/8]",

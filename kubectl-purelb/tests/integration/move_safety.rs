@@ -1,8 +1,8 @@
 //! `move` takes over a Service only if it will have a working address, and no other Service suffers.
 
 use crds::ServiceKey;
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::migration_plan::{MigrationPlan, plan_migration};
+use kubectl_purelb::migrate::plan::{MigrationPlan, plan_migration};
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::file_fixes::running;
@@ -210,7 +210,8 @@ fn pending_partner_does_not_block_a_class_change() {
 fn plan_assumes_no_load_balancer_that_was_not_found() {
     let mut cluster = cluster_with(&[&foreign("a", 80, "", "", &["10.0.0.5"])]);
     for is_found in [false, true] {
-        let metallb = kubectl_purelb::foreign_balancers::identify_balancer("DaemonSet", "a/metallb-speaker", []);
+        let metallb =
+            kubectl_purelb::cluster::foreign_balancers::identify_balancer("DaemonSet", "a/metallb-speaker", []);
         cluster.foreign_balancers = metallb.into_iter().filter(|_| is_found).collect();
         let text = plan_migration(&ClusterView::new(&cluster), &[], &[].into()).describe();
         assert_eq!(text.contains("if the other one is still running"), !is_found, "{text}");

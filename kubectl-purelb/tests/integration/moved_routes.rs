@@ -1,10 +1,8 @@
 //! `move` checks that a node will hold and advertise each routed VIP, such as the API servers' own.
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::migration_plan::{
-    MeasuredOutage, MigratedServices, MigrationPlan, find_unheld_vip, plan_migration,
-};
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
+use kubectl_purelb::migrate::plan::{MeasuredOutage, MigratedServices, MigrationPlan, find_unheld_vip, plan_migration};
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::fixtures::{agent_status, cluster_with};

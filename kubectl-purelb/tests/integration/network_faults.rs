@@ -2,10 +2,10 @@
 
 use crds::Family::{self, V4, V6};
 use crds::traffic::{FamilyTraffic, PortTraffic, TrafficCounts};
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::{explain, nodes, status, vips};
-use kubectl_purelb::dashboard_data::build_dashboard;
+use kubectl_purelb::dashboard::data::build_dashboard;
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::fixtures::{

@@ -1,11 +1,11 @@
 //! Settings of Calico and Cilium that concern Services.
 
-use crds::lbnode::{ForwardingReason, ForwardingStatus, QUERIES_OFF_CAUSE};
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use crds::lbnode::{DsrReason, DsrStatus};
+use kubectl_purelb::cluster::network_plugins::{CalicoDetection, ebpf_masquerade, load_balancer_mode};
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::{drain, explain};
 use kubectl_purelb::finding::preinstall_findings;
-use kubectl_purelb::network_plugins::{CalicoDetection, ebpf_masquerade, load_balancer_mode};
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{agent_status, cluster_with, codes_and_objects, finding_message, healthy_cluster, render_table};
 
@@ -198,17 +198,20 @@ fn explain_follows_mode_of_cilium() {
 /// Node a has the address, and c is its standby.
 #[test]
 fn drain_warns_if_owner_or_standby_cannot_query() {
-    use ForwardingReason::{ConnectionsFail, Disabled, NoKubeProxy};
+    use DsrReason::{ConnectionsFail, Disabled, NoKubeProxy};
 
     for (node, reason, cause, expected) in [
         (0, NoKubeProxy, "eBPF", Some("On a, DSR is off: eBPF")),
-        (2, Disabled, QUERIES_OFF_CAUSE, Some("On c, DSR is off")),
+        (2, Disabled, "sendFlowsOn is false", Some("On c, DSR is off")),
         (1, NoKubeProxy, "eBPF", None),
         (0, Disabled, "directServerReturn: false", None),
         (0, ConnectionsFail, "no route", None),
     ] {
         let mut cluster = healthy_cluster();
-        agent_status(&mut cluster, node).forwarding = Some(ForwardingStatus::inactive(reason, cause));
+        agent_status(&mut cluster, node).forwarding = Some(DsrStatus {
+            queries_disabled: reason == Disabled && expected.is_some(),
+            ..DsrStatus::inactive(reason, cause)
+        });
 
         let warning = drain::broken_connections_warning(&ClusterView::new(&cluster), "a");
         let is_expected = |warning: &String| expected.is_some_and(|expected| warning.contains(expected));

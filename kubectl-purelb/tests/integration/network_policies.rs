@@ -1,11 +1,11 @@
 //! A `NetworkPolicy` that relies on source NAT gets a note before any client fails, if the group forces DSR.
 
 use crds::ServiceKey;
-use crds::lbnode::{ForwardingReason, ForwardingStatus};
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use crds::lbnode::{DsrReason, DsrStatus};
+use kubectl_purelb::cluster::network_policies::PolicyNamespace;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::check;
-use kubectl_purelb::network_policies::PolicyNamespace;
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{agent_status, codes_and_objects, healthy_cluster};
 use crate::traffic::{add_traffic, explain_web, second_line, with_counters};
@@ -87,7 +87,7 @@ fn service_that_dsr_does_not_affect_gets_no_note() {
         |it| full_spec(it).ports.as_mut().unwrap()[0].protocol = Some("SCTP".into()),
         |it| full_spec(it).load_balancer_source_ranges = Some(vec!["10.0.0.0/25".into()]),
         |it| it.network_plugins.cilium_mode = Some("snat".into()),
-        |it| agent_status(it, 0).forwarding = Some(ForwardingStatus::inactive(ForwardingReason::NoKubeProxy, "")),
+        |it| agent_status(it, 0).forwarding = Some(DsrStatus::inactive(DsrReason::NoKubeProxy, "")),
     ];
     for (index, change) in changes.into_iter().enumerate() {
         let mut cluster = cluster_with_policies(&["ingress: [{from: [CLUSTER]}]"]);

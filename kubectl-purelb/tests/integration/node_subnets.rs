@@ -1,6 +1,6 @@
 //! `check` warns about nodes that disagree about a netmask.
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 
 use crate::fixtures::{agent_status, codes_and_objects, finding_message, healthy_cluster};
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::check::{check_before_install, check_cluster};
-use kubectl_purelb::commands::migration_plan::plan_migration;
-use kubectl_purelb::commands::pin::list_pins;
+use kubectl_purelb::migrate::pin::list_pins;
+use kubectl_purelb::migrate::plan::plan_migration;
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::file_fixes::{cluster_of, group, running, service};

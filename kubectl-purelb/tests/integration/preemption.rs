@@ -1,8 +1,8 @@
 //! Predictions for groups with `preempt: false`.
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::explain;
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{agent_status, cluster_with, render_wide};
 

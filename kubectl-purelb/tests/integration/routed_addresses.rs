@@ -1,15 +1,16 @@
 //! Routed addresses: which nodes have them, aggregated routes, and installations without agents.
 
-use crds::lbnode::{ForwardingReason, ForwardingStatus};
+use crds::lbnode::{DsrReason, DsrStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
 use kubectl_purelb::commands::{bgp, check, drain, explain, status};
-use kubectl_purelb::manifest_check::CheckedManifests;
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::fixtures::{
-    agent_status, cluster_with, codes_and_objects, empty_cluster, finding_message, parse_input, render_table,
+    agent_status, cluster_with, codes_and_objects, election_flags, empty_cluster, finding_message, parse_input,
+    render_table,
 };
 use crate::traffic::{add_traffic, list_problems, second_line, with_counters};
 
@@ -72,7 +73,7 @@ fn aggregated_route_with_policy_local_is_reported() {
     );
 
     let mut cluster = cluster_with_group(&routed_group(WHOLE_SUBNET, ""));
-    let beside_ebpf = ForwardingStatus::inactive(ForwardingReason::NoKubeProxy, "eBPF");
+    let beside_ebpf = DsrStatus::inactive(DsrReason::NoKubeProxy, "eBPF");
     agent_status(&mut cluster, 1).forwarding = Some(beside_ebpf);
     assert_eq!(codes(&cluster), ["PLB437"]);
 
@@ -146,6 +147,7 @@ pub(crate) fn run_daemons_on(cluster: &mut ClusterSnapshot, nodes: &[usize]) {
         agent_status(cluster, index).routing_daemon = nodes
             .contains(&index)
             .then(|| serde_json::from_value(daemon.clone()).unwrap());
+        election_flags(cluster, index).no_routing_daemon = !nodes.contains(&index);
     }
 }
 
@@ -166,7 +168,7 @@ fn unadvertised_range_is_explained_only_if_it_is_on_the_pods_node() {
 }
 
 #[test]
-fn drain_sees_that_a_range_covers_all_of_another_nodes_vips() {
+fn drain_sees_that_the_other_daemon_advertises_nothing() {
     let mut cluster = cluster_with_group(&routed_group(", aggregation: /32", ""));
     add_routed_cluster_service(&mut cluster);
     cluster.services[0].spec.as_mut().unwrap().external_traffic_policy = None;
@@ -174,9 +176,8 @@ fn drain_sees_that_a_range_covers_all_of_another_nodes_vips() {
     let predicts_outage = |cluster: &ClusterSnapshot| drain::predict_outage(&ClusterView::new(cluster), "a").unwrap();
 
     filter_range_on(&mut cluster, 1);
-    agent_status(&mut cluster, 1).routed = 3;
     assert_eq!(predicts_outage(&cluster), None);
-    agent_status(&mut cluster, 1).routed = 2;
+    election_flags(&mut cluster, 1).advertises_nothing = true;
     assert!(predicts_outage(&cluster).is_some());
 }
 

@@ -1,10 +1,10 @@
 //! Source ranges that leave out an IP family, and the annotation that kube-proxy ignores.
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::check::check_before_install;
 use kubectl_purelb::commands::explain::explain_target;
-use kubectl_purelb::commands::migration_plan::{MigrationPlan, plan_migration};
+use kubectl_purelb::migrate::plan::{MigrationPlan, plan_migration};
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{agent_status, cluster_with, codes_and_objects, healthy_cluster, render_table};
 
@@ -74,17 +74,47 @@ fn closed_vip_is_listed_beforehand() {
 }
 
 #[test]
-fn annotation_blocks_move_until_the_field_is_set() {
-    let cluster = cluster_with_foreign(ANNOTATION, "[]");
-    let plan = plan_all(&cluster);
-    assert!(plan.steps.is_empty() && !plan.is_safe());
+fn annotation_is_listed_beforehand_and_blocks_move_only_with_ebpf() {
+    for (ranges, cilium_mode, expected) in [
+        ("[]", None, Some(("PLB124", "clients in 10.0.0.0/8"))),
+        ("[]", Some("snat"), Some(("PLB403", "restricts no client"))),
+        ("[10.0.0.0/8]", None, None),
+        ("[10.0.0.0/8]", Some("snat"), None),
+    ] {
+        let mut cluster = cluster_with_foreign(ANNOTATION, ranges);
+        cluster.network_plugins.cilium_mode = cilium_mode.map(ToOwned::to_owned);
+        let (code, message) = expected.unwrap_or_default();
+        let plan = plan_all(&cluster);
+        assert_eq!(plan.steps.is_empty() && !plan.is_safe(), code == "PLB403");
 
-    let check = render_table(&check_before_install(&ClusterView::new(&cluster)));
-    for text in [plan.describe(), check] {
-        assert!(text.contains("kube-proxy ignores it"), "{text}");
+        let check = render_table(&check_before_install(&ClusterView::new(&cluster)));
+        assert!(check.contains(code), "{check}");
+        for text in [plan.describe(), check] {
+            assert_eq!(
+                text.contains("load-balancer-source-ranges"),
+                expected.is_some(),
+                "{text}"
+            );
+            assert!(text.contains(message), "{text}");
+        }
     }
-    assert_eq!(
-        plan_all(&cluster_with_foreign(ANNOTATION, "[10.0.0.0/8]")).steps.len(),
-        1
-    );
+}
+
+#[test]
+fn annotation_gets_a_warning_only_if_it_is_unreadable_or_unenforced() {
+    for (value, enforcing, expected) in [
+        ("10.0.0.0/8", 3, None),
+        ("0.0.0.0/0", 0, None),
+        ("10.0.0.0/8", 2, Some("restricts no client")),
+        ("10.0.0.0/8, office", 3, Some("admits only")),
+        ("fd00::/8", 3, Some("10.0.0.1 refuses")),
+    ] {
+        let mut cluster = cluster_with_ranges(&[], enforcing);
+        let annotations = cluster.services[0].metadata.annotations.get_or_insert_default();
+        annotations.insert(crds::source_ranges::LEGACY_ANNOTATION.to_owned(), value.to_owned());
+
+        let text = explain_web(&cluster).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert_eq!(text.contains("PLB4"), expected.is_some(), "{text}");
+        assert!(text.contains(expected.unwrap_or_default()), "{text}");
+    }
 }

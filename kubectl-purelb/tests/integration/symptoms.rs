@@ -1,17 +1,17 @@
 //! A Service's symptom leads in `explain` and in the overviews, whatever else is wrong.
 
 use kube::ResourceExt;
-use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
-use kubectl_purelb::cluster_view::Symptom::{
+use kubectl_purelb::cluster::foreign_balancers::identify_balancer;
+use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
+use kubectl_purelb::cluster::subject::Subject;
+use kubectl_purelb::commands::{check, explain, status, version};
+use kubectl_purelb::dashboard::data::build_dashboard;
+use kubectl_purelb::dashboard::top::TopScreen;
+use kubectl_purelb::finding::{Finding, all_codes, collect_findings};
+use kubectl_purelb::view::Symptom::{
     Answered, NoAddress, NoEndpoints, NoPackets, NoReply, NotAnnounced, Refused, RepliesLost, Unknown,
 };
-use kubectl_purelb::cluster_view::{ClusterView, Symptom};
-use kubectl_purelb::commands::{check, explain, status, version};
-use kubectl_purelb::dashboard_data::build_dashboard;
-use kubectl_purelb::finding::{Finding, all_codes, collect_findings};
-use kubectl_purelb::foreign_balancers::identify_balancer;
-use kubectl_purelb::subject::Subject;
-use kubectl_purelb::top::TopScreen;
+use kubectl_purelb::view::{ClusterView, Symptom};
 use serde_json::{Value, json};
 
 use crate::fixtures::{agent_status, cluster_with, codes_and_objects, finding_message, healthy_cluster, render_table};

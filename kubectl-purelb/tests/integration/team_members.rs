@@ -1,11 +1,11 @@
 //! `explain` and `check -f` for a team member who may read only one namespace.
 
-use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, FailedRead};
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::network_policies::PolicyNamespace;
+use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, FailedRead};
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
 use kubectl_purelb::commands::check::{CheckReport, check_manifests_alone};
 use kubectl_purelb::commands::explain::explain_target;
-use kubectl_purelb::manifest_check::CheckedManifests;
-use kubectl_purelb::network_policies::PolicyNamespace;
+use kubectl_purelb::view::ClusterView;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 

@@ -1,8 +1,8 @@
 //! Groups for namespaces. `check` warns before a Service loses its right to an address, or exceeds a limit.
 
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::pools::{PoolsArgs, list_pools};
+use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::file_fixes::{check_files, cluster_of, group, local, running, service};
@@ -157,4 +157,38 @@ fn pools_shows_usage_by_namespace() {
         text.contains("public IPv4 by namespace (limit 2): ingress 2, default 1"),
         "{text}"
     );
+}
+
+#[test]
+fn default_group_for_all_namespaces_is_not_called_closed() {
+    let all = "namespaceSelector: {matchExpressions: [{key: kubernetes.io/metadata.name, operator: Exists}]}";
+    let default = group("default", &format!("{}, {all}", local("10.0.0.1-10.0.0.9")));
+    let namespace = "{apiVersion: v1, kind: Namespace, metadata: {name: ingress}}".to_owned();
+    let public = public_group().replace("enforceNamespaces", "order: 1, enforceNamespaces");
+    let report = check_files(&cluster_of(&[]), &[public, default, namespace]);
+    assert!(!render_table(&report).contains("PLB316"), "{}", render_table(&report));
+}
+
+#[test]
+fn gateway_in_the_controllers_namespace_is_reported_if_groups_know_teams() {
+    let limited = group(
+        "small",
+        &format!("{}, maxAddressesPerNamespace: 2", local("10.0.1.1-10.0.1.9")),
+    );
+    for (owner, groups, is_reported) in [
+        ("shop", vec![public_group()], true),
+        ("shop", vec![limited.clone()], true),
+        ("shop", vec![], false),
+        ("default", vec![public_group(), limited], false),
+    ] {
+        let labels = format!("metadata: {{labels: {{gateway.envoyproxy.io/owning-gateway-namespace: {owner}}}, ");
+        let gateway = running(&service("envoy", "", ""), "10.0.0.5", "default").replacen("metadata: {", &labels, 1);
+        let cluster = cluster_of(&[groups, vec![gateway]].concat());
+
+        let is_found = codes_and_objects(&cluster).iter().any(|(code, _)| *code == "PLB456");
+        assert_eq!(is_found, is_reported, "{owner}");
+        if is_reported {
+            assert!(finding_message(&cluster, "PLB456").contains("GatewayNamespace"));
+        }
+    }
 }

@@ -1,8 +1,8 @@
 //! `top` on a test terminal: its screen and its keys.
 
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::dashboard_data::build_dashboard;
-use kubectl_purelb::top::{KeyAction, TopScreen, run_key_action};
+use kubectl_purelb::dashboard::data::build_dashboard;
+use kubectl_purelb::dashboard::top::{KeyAction, TopScreen, run_key_action};
+use kubectl_purelb::view::ClusterView;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -114,6 +114,21 @@ fn keys_select_filter_explain_and_quit() {
     assert_eq!(press_key(&mut top, KeyCode::Char('q')), Some(KeyAction::Quit));
     let interrupt = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
     assert_eq!(top.handle_key(interrupt), Some(KeyAction::Quit));
+}
+
+#[test]
+fn filter_takes_several_words_and_exact_addresses() {
+    for filter in ["10.1.0.1", "default s1 n1"] {
+        let mut top = TopScreen::default();
+        top.set_data(build_dashboard(&ClusterView::new(&large_cluster(12, 4)), "prod-7"));
+        type_text(&mut top, &format!("/{filter}"));
+        let output = draw_screen(&mut top, 120, 30);
+        assert!(
+            output.contains("default/s1 ") && !output.contains("default/s2 "),
+            "{output}"
+        );
+        assert!(filter != "10.1.0.1" || !output.contains("default/s10"), "{output}");
+    }
 }
 
 #[test]

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use crds::state::AgentState;
 use crds::traffic::{PortTraffic, Traffic, TrafficCounts};
 use kube::ResourceExt;
-use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
-use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::commands::{check, explain, status, vips};
-use kubectl_purelb::dashboard_data::build_dashboard;
-use kubectl_purelb::top::TopScreen;
+use kubectl_purelb::dashboard::data::build_dashboard;
+use kubectl_purelb::dashboard::top::TopScreen;
+use kubectl_purelb::view::ClusterView;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
@@ -436,7 +436,7 @@ fn vip_with_an_error_is_not_ok() {
 #[test]
 fn manual_shows_the_real_output() {
     let mut cluster = spread_cluster([[2, 0, 2], [1, 0, 1], [0; 3]]);
-    agent_status(&mut cluster, 0).forwarding = Some(crds::lbnode::ForwardingStatus::active());
+    agent_status(&mut cluster, 0).forwarding = Some(crds::lbnode::DsrStatus::active());
     for node in ["a", "b"] {
         let counts = &mut report(&mut cluster, node).ports[0].last_minute;
         (counts.received_bytes, counts.sent_bytes) = (60 * counts.attempts, 40 * counts.attempts);

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::{
-    bgp, check, events, explain, history, ip, migration_plan, nodes, pin, pools, status, version, vips,
-};
-use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::commands::{bgp, check, events, explain, history, ip, nodes, pools, status, version, vips};
+use kubectl_purelb::migrate::{pin, plan};
+use kubectl_purelb::output::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::view::ClusterView;
 use serde_json::Value;
 
 use crate::fixtures::{cluster_from, is_sanitized, objects_with};
@@ -117,7 +116,7 @@ fn untrusted_text_cannot_control_terminal() {
          subnets: [10.0.0.102/16]}], local: 0, routed: 1, problem: no disk, moves: [{time: '2026-01-01T11:57:50Z', \
          ip: 10.0.0.1, from: c, cause: silent}], unadvertised: [{ip: 10.7.0.1, reason: NotAdvertised, \
          message: no session}], routingDaemon: {name: BIRD, established: 0/1, problem: no socket, \
-         sessions: [{neighbor: 10.0.0.9, state: Idle}]}}}",
+         sessions: [{neighbor: 10.0.0.9, state: Idle}]}, election: {reachesPods: true}}}",
         "{kind: Pod, metadata: {name: allocator-a, namespace: purelb, labels: {component: allocator}}, \
          spec: {containers: [{name: allocator, image: 'x:1'}]}, status: {containerStatuses: [{name: allocator, \
          image: x, imageID: x, ready: false, restartCount: 3, state: {waiting: {reason: CrashLoopBackOff, \
@@ -135,7 +134,7 @@ fn untrusted_text_cannot_control_terminal() {
             let view = ClusterView::new(&cluster);
 
             let mut output = render_all_reports(&view);
-            let plan = migration_plan::plan_migration(&view, &objects_with(&extra), &BTreeSet::new());
+            let plan = plan::plan_migration(&view, &objects_with(&extra), &BTreeSet::new());
             output.push(("move", plan.describe()));
             for (name, text) in output {
                 assert!(

@@ -1,9 +1,9 @@
 //! In a terminal, `explain` and `check` wrap at words, but never inside a command.
 
-use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::{check, explain};
 use kubectl_purelb::finding::all_codes;
-use kubectl_purelb::render::{Report, TextStyle};
+use kubectl_purelb::output::render::{Report, TextStyle};
+use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{cluster_with, healthy_cluster, render_table};
 use crate::traffic::with_counters;

@@ -4,28 +4,31 @@ use std::net::IpAddr;
 
 use crds::LBNodeAgent;
 use crds::event::Notice;
-use crds::lbnodeagent::{CALICO_DUMMY_INTERFACE, LocalConfig};
+use crds::lbnodeagent::{CALICO_DUMMY_INTERFACE, DUMMY_INTERFACE, LocalConfig};
+use crds::problem::NodeProblem;
+use dataplane::kube_proxy::CILIUM_INTERFACE;
 use decisions::placement::config::{self, ConfigError, NodeConfig, namespaced_name};
 use decisions::placement::dummy_interface::dummy_interfaces;
 use decisions::placement::kernel::IPVS_INTERFACE;
 use decisions::placement::node_network::{GroupRange, NodeNetwork, Uplinks};
 use decisions::placement::plan::{GroupLinkSelector, UplinkHistory};
+use linux::kernel::{DummyKind, DummyLink, KernelSnapshot, Link, LinkSelection};
 
 use super::context::Context;
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
-use super::traffic_inputs::CALICO_EBPF_INTERFACE;
-use crate::dataplane::kube_proxy::CILIUM_INTERFACE;
-use crate::report::event_messages;
+use super::tables::traffic_inputs::CALICO_EBPF_INTERFACE;
 use crate::report::metrics::ConfigSelectionState;
-use crate::vips::kernel::{DummyKind, DummyLink, KernelSnapshot, Link, LinkSelection};
+use crate::report::{event_messages, node_problems};
 
 #[derive(Debug, Default)]
-pub(super) struct ConfigSelector {
+pub(crate) struct ConfigSelector {
     /// The last valid configuration, with the name of the LBNodeAgent that it came from.
     last_valid: Option<(String, NodeConfig)>,
     agent_name: Option<String>,
-    problem: Option<String>,
+    problem: Option<NodeProblem>,
+    /// Why the configured dummy interface isn't used.
+    dummy_problem: Option<NodeProblem>,
     uplinks: UplinkHistory,
     group_links: GroupLinkSelector,
     dummy_name: Option<String>,
@@ -35,7 +38,7 @@ pub(super) struct ConfigSelector {
 impl ConfigSelector {
     /// Returns this node's configuration, or `None` if no LBNodeAgent applies. Also returns a warning for each invalid
     /// LBNodeAgent.
-    pub(super) fn select_config(
+    pub(crate) fn select_config(
         &mut self,
         ctx: &Context,
         kernel: &KernelSnapshot,
@@ -43,7 +46,11 @@ impl ConfigSelector {
         let cluster = &ctx.cluster;
         let node = ctx.node_name();
         let (chosen, invalid) = config::select_agent(cluster.agents(), cluster.local_labels());
-        let parsed = chosen.and_then(|agent| Some((agent, NodeConfig::from_spec(agent.spec.local.as_ref()?))));
+        let mut parsed = chosen.and_then(|agent| Some((agent, NodeConfig::from_spec(agent.spec.local.as_ref()?))));
+        self.dummy_problem = match &mut parsed {
+            Some((agent, Ok(config))) => replace_unusable_dummy(ctx, agent, config, kernel),
+            _ => None,
+        };
         let has_agents = cluster.agents().any(|agent| agent.spec.local.is_some());
 
         let is_deselected = invalid
@@ -89,12 +96,19 @@ impl ConfigSelector {
         let is_chosen = |agent| Some(namespaced_name(agent)) == chosen;
         let own_warning = warnings.iter().find(|(agent, _)| is_chosen(agent));
         self.problem = match own_warning {
-            Some((agent, notice)) => Some(format!("LBNodeAgent {}: {}", namespaced_name(agent), notice.message)),
-            None if chosen.is_none() => Some(self.unconfigured_message(ctx, has_agents, config.is_some())),
+            Some((agent, notice)) => {
+                let name = namespaced_name(agent);
+                let message = format!("LBNodeAgent {name}: {}", notice.message);
+                Some(NodeProblem::in_lbnodeagent(Some(name), message))
+            }
+            None if chosen.is_none() => {
+                let message = self.unconfigured_message(ctx, has_agents, config.is_some());
+                Some(NodeProblem::in_lbnodeagent(None, message))
+            }
             None => None,
         };
         self.agent_name = config.as_ref().and(chosen);
-        let has_problem = own_warning.is_some() || config.is_none();
+        let has_problem = own_warning.is_some() || self.dummy_problem.is_some() || config.is_none();
         ctx.metrics.configuration_problem.set(has_problem.into());
 
         (config, warnings)
@@ -120,22 +134,39 @@ impl ConfigSelector {
     }
 
     /// The name of the LBNodeAgent in use.
-    pub(super) fn agent_name(&self) -> Option<&str> {
+    pub(crate) fn agent_name(&self) -> Option<&str> {
         self.agent_name.as_deref()
     }
 
-    pub(super) fn problem(&self) -> Option<String> {
-        self.problem.clone()
+    /// Reports what is wrong with this node's LBNodeAgent, and with the interfaces that it selects.
+    pub(crate) fn problems(
+        &self,
+        ctx: &Context,
+        network: &NodeNetwork,
+        config: Option<&NodeConfig>,
+    ) -> Vec<NodeProblem> {
+        let mut problems = Vec::from_iter(self.problem.clone());
+        if let Some(config) = config {
+            let arp_flux = &ctx.peer_view.arp_flux_interfaces;
+            problems.extend(node_problems::check_interfaces(
+                ctx.node_name(),
+                network,
+                config,
+                arp_flux,
+            ));
+        }
+        problems.extend(self.dummy_problem.clone());
+        problems
     }
 
     /// Finds the interfaces that can be used instead of the default route's interface. These are the interfaces that
     /// have a node IP, and the interface that last had a default route.
-    pub(super) fn find_uplinks(&mut self, ctx: &Context, network: &NodeNetwork) -> Uplinks {
+    pub(crate) fn find_uplinks(&mut self, ctx: &Context, network: &NodeNetwork) -> Uplinks {
         self.uplinks.update(network, &node_ips(ctx))
     }
 
     /// Tells the host which links the agent may look for, so that it doesn't mistake them for Pod links.
-    pub(super) fn select_links(&mut self, ctx: &Context, effects: &mut EffectQueue) {
+    pub(crate) fn select_links(&mut self, ctx: &Context, effects: &mut EffectQueue) {
         let cluster = &ctx.cluster;
         let mut interfaces = self
             .group_links
@@ -163,7 +194,7 @@ impl ConfigSelector {
     }
 
     /// Finds the address ranges that the ServiceGroups assign to specific links.
-    pub(super) fn assign_ranges(
+    pub(crate) fn assign_ranges(
         &mut self,
         ctx: &Context,
         config: &NodeConfig,
@@ -175,13 +206,13 @@ impl ConfigSelector {
     }
 
     /// Whether the dummy interface named in `config` exists, is up, and is the one that the agent is using.
-    pub(super) fn is_dummy_ready(&self, config: &NodeConfig, kernel: &KernelSnapshot) -> bool {
+    pub(crate) fn is_dummy_ready(&self, config: &NodeConfig, kernel: &KernelSnapshot) -> bool {
         self.dummy_name.as_ref() == Some(&config.dummy_interface)
             && self.dummy_link(kernel).is_some_and(|link| link.is_up)
     }
 
     /// Whether the link with this index holds routed VIPs.
-    pub(super) fn is_dummy_link(&self, kernel: &KernelSnapshot, index: u32) -> bool {
+    pub(crate) fn is_dummy_link(&self, kernel: &KernelSnapshot, index: u32) -> bool {
         let mut names = self.dummy_name.iter().flat_map(|name| dummy_interfaces(name));
         kernel
             .link(index)
@@ -193,7 +224,7 @@ impl ConfigSelector {
     }
 
     /// Switches to this dummy interface, and removes the previous one.
-    pub(super) fn use_dummy(&mut self, name: &str, link: &DummyLink, effects: &mut EffectQueue) {
+    pub(crate) fn use_dummy(&mut self, name: &str, link: &DummyLink, effects: &mut EffectQueue) {
         if link.is_new && link.kind == DummyKind::VethPair {
             tracing::warn!(
                 interface = name,
@@ -209,12 +240,26 @@ impl ConfigSelector {
         }
     }
 
-    pub(super) fn remove_dummy(&mut self, effects: &mut EffectQueue) {
+    pub(crate) fn remove_dummy(&mut self, effects: &mut EffectQueue) {
         if let Some(name) = self.dummy_name.take() {
             tracing::info!(interface = name, "dummy interface no longer in use");
             effects.push(Effect::RemoveDummy(name));
         }
     }
+}
+
+/// Unlike other mistakes, this one doesn't invalidate the LBNodeAgent. A restarted agent has no earlier configuration to
+/// fall back on, so its local VIPs would be lost.
+fn replace_unusable_dummy(
+    ctx: &Context,
+    agent: &LBNodeAgent,
+    config: &mut NodeConfig,
+    kernel: &KernelSnapshot,
+) -> Option<NodeProblem> {
+    let problem = config.replace_unusable_dummy(kernel, &node_ips(ctx))?;
+    let (name, node) = (namespaced_name(agent), ctx.node_name());
+    let message = format!("LBNodeAgent {name}: {problem}. Node {node} uses {DUMMY_INTERFACE} instead");
+    Some(NodeProblem::in_lbnodeagent(Some(name), message))
 }
 
 fn node_ips(ctx: &Context) -> Vec<IpAddr> {

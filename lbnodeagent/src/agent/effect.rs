@@ -5,19 +5,19 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::event::Notice;
+use dataplane::traffic::TrafficInput;
 use decisions::placement::reconcile_scope::LinkAddress;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
+use linux::conflict_probe::ConflictProbeParams;
+use linux::kernel::LinkSelection;
+use linux::neighbor::{AnnounceSchedule, AnnounceTarget};
+use linux::reannounce::AnnouncedVips;
+use linux::router_solicitation::LinkPrefix;
+use liveness::detector::{ProbeAssignment, ProbeTarget};
+use liveness::gossip::{HolderMessage, NodeMeta, PeerAddresses};
 
 use super::job::Job;
-use crate::dataplane::traffic::TrafficInput;
-use crate::liveness::detector::{ProbeAssignment, ProbeTarget};
-use crate::liveness::members::{HolderMessage, NodeMeta, PeerAddresses};
-use crate::vips::conflict_probe::ConflictProbeParams;
-use crate::vips::kernel::LinkSelection;
-use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
-use crate::vips::reannounce::AnnouncedVips;
-use crate::vips::router_solicitation::LinkPrefix;
 
 /// A change to the set of local VIPs that this node announces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,37 +8,37 @@ use decisions::placement::node_network::NodeNetwork;
 use decisions::placement::plan::ReservedBy;
 use decisions::placement::reconcile_scope::LinkAddress;
 use ipnet::IpNet;
+use linux::conflict_probe::ConflictProbeParams;
+use linux::neighbor::AnnounceTarget;
 
-use super::peer_tracker::CandidateSnapshot;
-use crate::vips::conflict_probe::ConflictProbeParams;
-use crate::vips::neighbor::AnnounceTarget;
+use super::membership::peer_tracker::CandidateSnapshot;
 
 #[derive(Debug)]
-pub(super) struct FullSyncResult {
-    pub(super) config: NodeConfig,
-    pub(super) network: NodeNetwork,
-    pub(super) nodes: CandidateSnapshot,
+pub(crate) struct FullSyncResult {
+    pub(crate) config: NodeConfig,
+    pub(crate) network: NodeNetwork,
+    pub(crate) nodes: CandidateSnapshot,
     /// The addresses that must not be announced as VIPs, such as node IPs.
-    pub(super) reserved: BTreeMap<IpAddr, ReservedBy>,
+    pub(crate) reserved: BTreeMap<IpAddr, ReservedBy>,
 }
 
 impl FullSyncResult {
-    pub(super) fn blocks_takeovers_on(&self, link: u32) -> bool {
+    pub(crate) fn blocks_takeovers_on(&self, link: u32) -> bool {
         self.network.eligibility.takeover_block(link).is_some()
     }
 
     /// Returns `None` if the link no longer exists, or can't be used for ARP or NDP announcements.
-    pub(super) fn announce_target(&self, (link, ip): LinkAddress) -> Option<AnnounceTarget> {
+    pub(crate) fn announce_target(&self, (link, ip): LinkAddress) -> Option<AnnounceTarget> {
         AnnounceTarget::new(self.network.kernel.link(link)?, ip)
     }
 
     /// Builds the parameters for probing `addresses`. They list no node IPs, so a reply from another node counts like a
     /// reply from any other host.
-    pub(super) fn conflict_probe(&self, addresses: &[LinkAddress]) -> ConflictProbeParams {
+    pub(crate) fn conflict_probe(&self, addresses: &[LinkAddress]) -> ConflictProbeParams {
         let targets = addresses.iter().filter_map(|address| self.announce_target(*address));
         let nodes = self.nodes.candidates.values();
         let own = self.network.kernel.addresses.iter();
-        let own = own.filter(|own| !own.is_managed && !own.is_api_address && !own.is_tentative);
+        let own = own.filter(|own| !own.is_managed && !own.is_control_plane_vip && !own.is_tentative);
         let own = own.filter_map(|own| Some((own.link, IpNet::new(own.ip, own.prefix_len).ok()?)));
         ConflictProbeParams {
             own_addresses: own.collect(),

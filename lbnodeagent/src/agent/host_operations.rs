@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use daemon::Now;
+use dataplane::table_change::TableChange;
+use dataplane::table_writer::WriteOutcome;
+use linux::kernel::{AddressChange, AddressChangeResult, DummyLink, KernelAddress, KernelError, KernelSnapshot};
+use liveness::health::round::{HealthReadings, HealthRound};
 
 use super::context::PeerView;
 use super::effect::Effect;
-use crate::dataplane::table_change::TableChange;
-use crate::dataplane::table_writer::WriteOutcome;
-use crate::liveness::health::round::{HealthReadings, HealthRound};
-use crate::vips::kernel::{AddressChange, AddressChangeResult, DummyLink, KernelAddress, KernelError, KernelSnapshot};
 
 /// The operations that an agent performs on its node. A step waits for each call to complete.
 #[expect(async_fn_in_trait, reason = "a step stays on its thread")]

@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bgp::status::DaemonSocket;
 use crds::lbnode::LBNodeStatus;
 use daemon::ApiError;
+use dataplane::dsr::DsrCheckResult;
+use dataplane::dsr::health::HopProbe;
+use dataplane::kube_proxy::ProxyProbeResult;
+use dataplane::owned_table::{OwnedTable, TableFingerprint};
+use dataplane::return_routing::arp_check::UnnumberedSubnet;
+use dataplane::table_change::TableChange;
+use dataplane::table_writer::WriteOutcome;
 use decisions::placement::reconcile_scope::LinkAddress;
+use liveness::dead_nodes::SuspectNode;
 
-use crate::bgp::status::DaemonSocket;
-use crate::dataplane::forwarding::ForwardingCheckResult;
-use crate::dataplane::forwarding::health::HopProbe;
-use crate::dataplane::kube_proxy::ProxyProbeResult;
-use crate::dataplane::owned_table::{OwnedTable, TableFingerprint};
-use crate::dataplane::reply_routing::arp_check::UnnumberedSubnet;
-use crate::dataplane::table_change::TableChange;
-use crate::dataplane::table_writer::WriteOutcome;
-use crate::liveness::dead_nodes::SuspectNode;
 use crate::report::bgp_monitor::DaemonSnapshot;
 
 #[derive(Debug)]
@@ -55,9 +55,11 @@ pub enum JobResult {
     TablesChecked {
         /// The tables that no longer match their expected fingerprints.
         mismatches: Vec<(OwnedTable, TableFingerprint)>,
-        forwarding: Option<ForwardingCheckResult>,
+        forwarding: Option<DsrCheckResult>,
         /// Whether kube-proxy's rules are in the kernel, as in [`Self::ProxyRules`].
         has_proxy_rules: Option<bool>,
+        /// As in [`Self::HostPorts`].
+        has_host_ports: Option<bool>,
     },
     UnresolvedGateways(BTreeSet<LinkAddress>),
     /// Whether the API server has responded.
@@ -67,5 +69,7 @@ pub enum JobResult {
     /// Whether kube-proxy's rules are in the kernel, or `None` if that is unknown. The agent must receive this before
     /// its first step.
     ProxyRules(Option<bool>),
+    /// Whether the node may have host ports, or `None` if that is unknown.
+    HostPorts(Option<bool>),
     Routes(DaemonSnapshot),
 }

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::lbnode::LBNodeStatus;
+use dataplane::kube_proxy::{ProxyHealthTracker, ProxyRulesTracker};
+use dataplane::return_routing::arp_check::UnnumberedSubnet;
 use decisions::Uptime;
 use decisions::placement::reconcile_scope::LinkAddress;
+use liveness::dead_nodes::SuspectNodes;
+use liveness::dead_nodes::prober::SuspectProber;
+use liveness::job_timer::JobTimer;
+use liveness::timers::ISOLATION_PROBE_INTERVAL;
 
 use super::context::Context;
 use super::job::{Job, JobResult};
-use crate::dataplane::kube_proxy::{ProxyHealthTracker, ProxyRulesTracker};
-use crate::dataplane::reply_routing::arp_check::UnnumberedSubnet;
-use crate::job_timer::JobTimer;
-use crate::liveness::dead_nodes::SuspectNodes;
-use crate::liveness::dead_nodes::prober::SuspectProber;
-use crate::liveness::timers::ISOLATION_PROBE_INTERVAL;
 use crate::report::bgp_monitor::DaemonMonitor;
 use crate::report::lbnode_status::StatusWriteScheduler;
 
@@ -29,18 +29,18 @@ const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const GATEWAY_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The agent state that determines which jobs are needed.
-pub(super) struct JobInputs<'a> {
-    pub(super) status: Option<&'a Arc<LBNodeStatus>>,
-    pub(super) suspects: &'a SuspectNodes,
-    pub(super) routed: &'a BTreeSet<IpAddr>,
-    pub(super) gateways: BTreeSet<LinkAddress>,
-    pub(super) is_isolated: bool,
-    pub(super) unnumbered: Vec<UnnumberedSubnet>,
+pub(crate) struct JobInputs<'a> {
+    pub(crate) status: Option<&'a Arc<LBNodeStatus>>,
+    pub(crate) suspects: &'a SuspectNodes,
+    pub(crate) routed: &'a BTreeSet<IpAddr>,
+    pub(crate) gateways: BTreeSet<LinkAddress>,
+    pub(crate) is_isolated: bool,
+    pub(crate) unnumbered: Vec<UnnumberedSubnet>,
 }
 
 /// The deadlines of all jobs.
 #[derive(Debug, Default)]
-pub(super) struct JobScheduler {
+pub(crate) struct JobScheduler {
     lbnode: StatusWriteScheduler,
     suspects: SuspectProber,
     routes: DaemonMonitor,
@@ -57,11 +57,11 @@ pub(super) struct JobScheduler {
 }
 
 impl JobScheduler {
-    pub(super) const fn daemon_monitor(&self) -> &DaemonMonitor {
+    pub(crate) const fn daemon_monitor(&self) -> &DaemonMonitor {
         &self.routes
     }
 
-    pub(super) fn start_due_jobs(&mut self, ctx: &mut Context, inputs: &JobInputs<'_>) -> Vec<Job> {
+    pub(crate) fn start_due_jobs(&mut self, ctx: &mut Context, inputs: &JobInputs<'_>) -> Vec<Job> {
         let now = ctx.now.uptime;
         let mut jobs = Vec::new();
         let answers = &mut ctx.job_results.suspect_answers;
@@ -98,11 +98,11 @@ impl JobScheduler {
     }
 
     /// Whether a [`Job::CheckTables`] is due. If it is, the job is marked as running.
-    pub(super) fn start_table_check(&mut self, now: Uptime, has_table: bool) -> bool {
+    pub(crate) fn start_table_check(&mut self, now: Uptime, has_table: bool) -> bool {
         self.tables.try_start(now, has_table.then_some(now))
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Uptime> {
+    pub(crate) fn next_deadline(&self) -> Option<Uptime> {
         let deadlines = [
             self.lbnode.next_deadline(),
             self.suspects.next_deadline(),
@@ -118,7 +118,7 @@ impl JobScheduler {
     }
 
     /// Records a job's result and schedules its next run. Returns whether a full sync is needed.
-    pub(super) fn handle_result(&mut self, ctx: &mut Context, result: JobResult) -> bool {
+    pub(crate) fn handle_result(&mut self, ctx: &mut Context, result: JobResult) -> bool {
         let now = ctx.now.uptime;
         let metrics = &ctx.metrics;
         let results = &mut ctx.job_results;
@@ -140,13 +140,18 @@ impl JobScheduler {
             JobResult::TablesChecked {
                 mismatches,
                 has_proxy_rules,
+                has_host_ports,
                 ..
             } => {
                 self.tables.finish(now + TABLE_CHECK_INTERVAL);
                 for (table, expected) in mismatches {
                     ctx.tables.record_mismatch(table, &expected);
                 }
-                self.handle_result(ctx, JobResult::ProxyRules(has_proxy_rules))
+                let is_changed = self.handle_result(ctx, JobResult::HostPorts(has_host_ports));
+                self.handle_result(ctx, JobResult::ProxyRules(has_proxy_rules)) || is_changed
+            }
+            JobResult::HostPorts(found) => {
+                found.is_some_and(|found| replace_if_changed(&mut results.has_host_ports, found))
             }
             JobResult::UnresolvedGateways(unresolved) => {
                 self.gateways.finish(now + GATEWAY_CHECK_INTERVAL);
@@ -188,7 +193,7 @@ impl JobScheduler {
 }
 
 /// Builds a job that writes the LBNode, with an owner reference to this node's Node object.
-pub(super) fn lbnode_write_job(ctx: &Context, status: Arc<LBNodeStatus>) -> Job {
+pub(crate) fn lbnode_write_job(ctx: &Context, status: Arc<LBNodeStatus>) -> Job {
     let node = ctx.cluster.node(ctx.node_name());
     Job::WriteLbNode(node.and_then(|node| node.uid.clone()), status)
 }

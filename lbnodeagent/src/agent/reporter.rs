@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crds::conflict::Conflict;
 use crds::event::{Notice, Reason};
-use crds::lbnode::LBNodeStatus;
+use crds::lbnode::{LBNodeStatus, join_problems};
+use crds::problem::{NodeProblem, ProblemReason};
 use crds::{LBNodeAgent, ServiceKey};
 use decisions::Uptime;
 use decisions::placement::config::namespaced_name;
@@ -14,17 +15,18 @@ use decisions::placement::election;
 use decisions::placement::plan::{Placement, UnannouncedReason, routing_nodes};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Resource;
+use linux::kernel::KernelSnapshot;
+use linux::neighbor::frame;
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
-use super::port_filter_controller::PortFilterController;
-use super::vip_planner::{PlacementDecision, VipPlanner};
+use super::tables::port_filter_controller::PortFilterController;
+use super::vips::planner::{PlacementDecision, VipPlanner};
 use crate::report::event_dedup::EventDedup;
 use crate::report::event_messages::{self, TakeoverDetails};
 use crate::report::lbnode_status::AnnouncementHistory;
 use crate::report::metrics::{TakeoverCause, UNKNOWN_NODE_LABEL, gauge_value};
-use crate::vips::kernel::KernelSnapshot;
-use crate::vips::neighbor::frame;
+use crate::report::node_problems;
 
 /// The minimum time between LBNode updates, except after a full sync.
 const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(300);
@@ -37,7 +39,7 @@ const MAX_ROUTED_EVENT_NODES: usize = 10;
 
 /// Deduplicates events, and rate-limits updates to the LBNode.
 #[derive(Debug, Default)]
-pub(super) struct NodeReporter {
+pub(crate) struct NodeReporter {
     /// The warnings that have been emitted. They are keyed by name for an LBNodeAgent, and by name and VIP for a
     /// Service.
     events: EventDedup,
@@ -48,27 +50,27 @@ pub(super) struct NodeReporter {
     status_built_at: Option<Uptime>,
     status_deadline: Option<Uptime>,
     /// Whether this node has placed the VIPs since it joined the elections.
-    pub(super) has_placed_vips: bool,
+    has_placed_vips: bool,
 }
 
 impl NodeReporter {
     // ---- the LBNode -----------------------------------------------------------------------------
 
-    pub(super) const fn history(&self) -> &AnnouncementHistory {
+    pub(crate) const fn history(&self) -> &AnnouncementHistory {
         &self.history
     }
 
-    pub(super) const fn status(&self) -> Option<&Arc<LBNodeStatus>> {
+    pub(crate) const fn status(&self) -> Option<&Arc<LBNodeStatus>> {
         self.status.as_ref()
     }
 
-    pub(super) const fn take_status(&mut self) -> Option<Arc<LBNodeStatus>> {
+    pub(crate) const fn take_status(&mut self) -> Option<Arc<LBNodeStatus>> {
         self.status.take()
     }
 
     /// Records when this node started to hold each local VIP and the control-plane VIP, and updates the conflict
     /// metric.
-    pub(super) fn record_local_addresses(&mut self, ctx: &Context, vips: &VipPlanner, kernel: &KernelSnapshot) {
+    pub(crate) fn record_local_addresses(&mut self, ctx: &Context, vips: &VipPlanner, kernel: &KernelSnapshot) {
         let local =
             vips.plan().placements.iter().filter(|(ip, placement)| {
                 matches!(placement, Placement::Local(_)) && vips.kernel_error(**ip).is_none()
@@ -81,7 +83,7 @@ impl NodeReporter {
 
     /// Stores a new LBNode status. The `Arc` is only replaced if the status has changed, so callers can compare
     /// pointers.
-    pub(super) fn set_status(&mut self, now: Uptime, status: LBNodeStatus) {
+    pub(crate) fn set_status(&mut self, now: Uptime, status: LBNodeStatus) {
         self.status_built_at = Some(now);
         self.status_deadline = None;
         if self.status.as_deref() != Some(&status) {
@@ -89,25 +91,40 @@ impl NodeReporter {
         }
     }
 
-    pub(super) fn request_status_update(&mut self, now: Uptime) {
+    /// Replaces the problem with this reason in the last status, for an agent that can't rebuild its status.
+    pub(crate) fn replace_problem(&mut self, ctx: &Context, reason: ProblemReason, problem: Option<NodeProblem>) {
+        let mut status = self.status.as_deref().cloned().unwrap_or_else(|| LBNodeStatus {
+            version: env!("CARGO_PKG_VERSION").into(),
+            ..LBNodeStatus::default()
+        });
+        status.problems.retain(|other| other.known_reason() != Some(reason));
+        status.problems.extend(problem.map(node_problems::truncate_message));
+        status.problems.sort_by_key(NodeProblem::known_reason);
+        status.problem = join_problems(status.problems.iter().map(|problem| problem.message.clone()));
+
+        ctx.metrics.set_problems(&status.problems);
+        self.set_status(ctx.now.uptime, status);
+    }
+
+    pub(crate) fn request_status_update(&mut self, now: Uptime) {
         self.status_deadline.get_or_insert(now);
     }
 
     /// Whether the status should be rebuilt now. Changes are batched, because a rebuild has to visit every VIP.
-    pub(super) fn is_status_due(&mut self, now: Uptime, vip_count: usize) -> bool {
+    pub(crate) fn is_status_due(&mut self, now: Uptime, vip_count: usize) -> bool {
         let interval = status_interval(vip_count);
         let earliest = self.status_built_at.map_or(Uptime::ZERO, |at| at + interval);
         self.status_deadline = self.status_deadline.map(|deadline| deadline.max(earliest));
         self.status_deadline.is_some_and(|deadline| deadline <= now)
     }
 
-    pub(super) const fn next_deadline(&self) -> Option<Uptime> {
+    pub(crate) const fn next_deadline(&self) -> Option<Uptime> {
         self.status_deadline
     }
 
     /// Returns the status to write when the agent stops. The control-plane VIP stays listed, because a separate process
     /// manages it.
-    pub(super) fn take_final_status(&mut self, keeps_routes: bool) -> Option<Arc<LBNodeStatus>> {
+    pub(crate) fn take_final_status(&mut self, keeps_routes: bool) -> Option<Arc<LBNodeStatus>> {
         let mut status = Arc::unwrap_or_clone(self.status.take()?);
         status.withdrawn = true;
         status.local = 0;
@@ -128,7 +145,7 @@ impl NodeReporter {
 
     /// Emits events for LBNodeAgents that have become invalid or valid again. `warnings` lists the ones that are
     /// currently invalid.
-    pub(super) fn emit_config_events(
+    pub(crate) fn emit_config_events(
         &mut self,
         ctx: &Context,
         warnings: Vec<(LBNodeAgent, Notice)>,
@@ -157,7 +174,7 @@ impl NodeReporter {
 
     /// Whether the other holders of a routed VIP are adding it now too, because its Service is new or has got its first
     /// endpoint. `vips` must still have the previous plan.
-    pub(super) fn is_new_on_all_nodes(&self, vips: &VipPlanner, ip: IpAddr) -> bool {
+    pub(crate) fn is_new_on_all_nodes(&self, vips: &VipPlanner, ip: IpAddr) -> bool {
         self.has_placed_vips
             && matches!(
                 vips.plan().placements.get(&ip),
@@ -165,8 +182,13 @@ impl NodeReporter {
             )
     }
 
+    /// Call this when the node leaves the elections.
+    pub(crate) const fn forget_placements(&mut self) {
+        self.has_placed_vips = false;
+    }
+
     /// Emits warnings for the VIPs in `decision`.
-    pub(super) fn emit_vip_events(
+    pub(crate) fn emit_vip_events(
         &mut self,
         ctx: &Context,
         vips: &VipPlanner,
@@ -260,7 +282,7 @@ impl NodeReporter {
 
     /// Logs the VIPs that this node has taken over, and records them in the metrics and the history. `started_at` is
     /// when the election began.
-    pub(super) fn record_takeovers(&mut self, ctx: &Context, decision: &PlacementDecision, started_at: Uptime) {
+    pub(crate) fn record_takeovers(&mut self, ctx: &Context, decision: &PlacementDecision, started_at: Uptime) {
         for (ip, takeover) in &decision.takeovers {
             let silence = takeover.owner_silent_for(ctx);
             let time = silence.unwrap_or(ctx.now.uptime.saturating_duration_since(started_at));
@@ -315,12 +337,15 @@ fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &P
             let mac = detector.retaining_node((placed.address.link, ip))?;
             Some(event_messages::address_on_agentless_node(ip, &frame::format_mac(mac)))
         }
-        (Placement::Routed(_) | Placement::OtherNode(_) | Placement::Unannounced(_), _) => None,
+        (
+            Placement::PendingHandover(_) | Placement::Routed(_) | Placement::OtherNode(_) | Placement::Unannounced(_),
+            _,
+        ) => None,
     }
 }
 
 /// Emits the events for a Service's VIP that this node has just started to announce.
-pub(super) fn emit_announcing_events(
+pub(crate) fn emit_announcing_events(
     ctx: &Context,
     key: &ServiceKey,
     ip: IpAddr,

@@ -8,21 +8,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::lbnodeagent::LocalConfig;
+use dataplane::owned_table::OwnedTable;
+use dataplane::return_routing::ReturnRouting;
+use dataplane::table_change::TableChange;
+use dataplane::table_writer::WriteOutcome;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
 use decisions::placement::plan::{self, PlanInput, VipPlan};
+use linux::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress};
+use linux::neighbor::AnnounceTarget;
+use liveness::timers::HANDOVER_DELAY;
 
 use super::Agent;
 use super::effect::Effect;
 use super::host_operations::HostOperations;
 use super::job_scheduler::lbnode_write_job;
-use crate::dataplane::owned_table::OwnedTable;
-use crate::dataplane::reply_routing::ReplyRouting;
-use crate::dataplane::table_change::TableChange;
-use crate::dataplane::table_writer::WriteOutcome;
-use crate::liveness::timers::HANDOVER_DELAY;
-use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress};
-use crate::vips::neighbor::AnnounceTarget;
 
 /// The lifetime of the VIPs that are left for the next agent. They must expire, because that agent may never start, for
 /// example if the DaemonSet no longer selects this node.
@@ -259,8 +259,9 @@ impl Agent {
         self.release_port_filter(host, is_uninstalled).await;
         if is_uninstalled {
             write_final_change(host, TableChange::Uninstall).await;
-            self.replies.set_routing(&mut self.ctx, ReplyRouting::default());
-            self.sync_table(host, OwnedTable::Replies).await;
+            self.return_routing
+                .set_routing(&mut self.ctx.tables, ReturnRouting::default());
+            self.sync_table(host, OwnedTable::ReturnRouting).await;
         }
     }
 

@@ -10,12 +10,12 @@ use daemon::Now;
 use decisions::placement::plan::{self, Placement, PlanInput};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
+use linux::neighbor::frame;
+use liveness::detector::{PeerState, ProbeMode};
+use liveness::gossip;
 
 use super::Agent;
 use super::full_sync_result::FullSyncResult;
-use crate::liveness::detector::{PeerState, ProbeMode};
-use crate::liveness::members;
-use crate::vips::neighbor::frame;
 
 /// The maximum number of hashes to compute when finding standbys. This work blocks the agent, so it is limited to a few
 /// milliseconds.
@@ -91,6 +91,9 @@ impl Agent {
                 (Placement::PendingProbe(placed), _) => {
                     vip.why_not = Some(format!("checking whether another host on {} has it", placed.interface));
                 }
+                (Placement::PendingHandover(_), _) => {
+                    vip.why_not = Some("waiting for the other nodes to set up DSR before the handover".to_owned());
+                }
                 (Placement::Conflict(placed, mac), _) => {
                     let mac = frame::format_mac(*mac);
                     vip.why_not = Some(format!("another host has it: MAC {mac} on {}", placed.interface));
@@ -152,7 +155,7 @@ impl Agent {
     }
 }
 
-fn member_state(member: &members::Member) -> Member {
+fn member_state(member: &gossip::Member) -> Member {
     // The generation is the agent's start time, in seconds since the Unix epoch.
     let second = i64::try_from(member.meta.generation).ok().filter(|second| *second > 0);
     Member {

@@ -1,24 +1,24 @@
 //! Polls the routing daemon to find out whether it advertises the routed VIPs, and if not, why.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use bgp::daemon_client::query_daemon;
+use bgp::problem_file;
+use bgp::status::bfd::BfdTracker;
+use bgp::status::{
+    DaemonKind, DaemonSocket, SentPrefixCounts, SessionQueryResult, UnadvertisedCause, UnadvertisedDebouncer,
+    count_peers_by_state, count_prefixes_sent, daemon_status, unadvertised_causes, without_unneeded_sessions,
+};
 use crds::lbnode::RoutingDaemon;
+use crds::problem::ProblemSource;
 use crds::state::BfdSession;
 use decisions::Uptime;
+use liveness::job_timer::JobTimer;
 use tokio::time::timeout;
 
-use crate::bgp::daemon_client::query_daemon;
-use crate::bgp::status::bfd::BfdTracker;
-use crate::bgp::status::{
-    DaemonKind, DaemonSocket, SentPrefixCounts, SessionQueryResult, UnadvertisedCause, UnadvertisedDebouncer,
-    count_peers_by_state, count_prefixes_sent, daemon_status, problem_file, unadvertised_causes,
-    without_unneeded_sessions,
-};
-use crate::job_timer::JobTimer;
 use crate::report::metrics::AgentMetrics;
 
 /// The time between queries while this node has routed VIPs.
@@ -26,14 +26,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// While this node has no routed VIPs, the time between checks for whether a daemon is installed.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// The maximum number of bytes to read from the sidecar's problem file.
-const MAX_PROBLEM_BYTES: u64 = 1024;
 
 #[derive(Debug)]
 pub struct DaemonSnapshot {
     kind: DaemonKind,
     is_expected: bool,
-    configuration_problem: Option<String>,
+    configuration_problem: Option<(String, Option<ProblemSource>)>,
     sessions: SessionQueryResult,
     vips: BTreeSet<IpAddr>,
     /// Each VIP, with the cause if it isn't advertised. This is `None` if the daemon didn't respond, which usually
@@ -55,7 +53,7 @@ impl DaemonSnapshot {
         Self {
             kind: daemon.kind,
             is_expected: is_daemon_expected(&daemon.socket),
-            configuration_problem: read_configuration_problem(&daemon.socket),
+            configuration_problem: problem_file::read(&daemon.socket),
             causes: sessions.is_ok().then(|| unadvertised_causes(&vips, &sessions)),
             vips,
             sessions,
@@ -98,8 +96,10 @@ impl DaemonMonitor {
         self.next_poll = now + if was_queried { POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
         self.has_answered |= was_queried && snapshot.sessions.is_ok();
 
+        let (configuration_problem, source) = snapshot.configuration_problem.unzip();
         let daemon = (self.has_answered || snapshot.is_expected).then(|| RoutingDaemon {
-            configuration_problem: snapshot.configuration_problem,
+            configuration_problem,
+            problem_source: source.flatten(),
             ..daemon_status(snapshot.kind, &snapshot.sessions, previous.filter(|_| was_queried))
         });
         let causes = match snapshot.causes {
@@ -134,12 +134,4 @@ impl DaemonMonitor {
 fn is_daemon_expected(socket: &Path) -> bool {
     let directory = socket.parent().map(std::fs::read_dir);
     directory.is_some_and(|entries| entries.is_ok_and(|mut entries| entries.next().is_some()))
-}
-
-/// Reads the problem that the `lbnodeagent bgp` sidecar has reported, if any.
-fn read_configuration_problem(socket: &Path) -> Option<String> {
-    let mut text = Vec::new();
-    let file = std::fs::File::open(problem_file(socket)).ok()?;
-    file.take(MAX_PROBLEM_BYTES).read_to_end(&mut text).ok()?;
-    Some(String::from_utf8_lossy(&text).into_owned()).filter(|text| !text.is_empty())
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crds::event::{Notice, Reason};
+use crds::source_ranges::{self, RangeOrigin};
 use decisions::placement::config::ConfigError;
 use decisions::placement::plan::{ReservedBy, UnreachableReason};
 
@@ -127,9 +128,23 @@ pub fn pods_unreachable(node: &str, ip: IpAddr, cause: UnreachableReason) -> Not
     Notice::warning(Reason::PodsOutOfReach, message)
 }
 
-pub fn no_source_range(node: &str, ip: IpAddr, is_enforced: bool) -> Notice {
-    let explanation = crds::source_ranges::closed_vip_message(ip, is_enforced);
+pub fn no_source_range(node: &str, ip: IpAddr, origin: RangeOrigin, is_enforced: bool) -> Notice {
+    let explanation = source_ranges::closed_vip_message(ip, origin, is_enforced);
     Notice::warning(Reason::NoSourceRange, format!("On node {node}: {explanation}"))
+}
+
+pub fn unenforced_ranges(node: &str) -> Notice {
+    let explanation = source_ranges::unenforced_annotation_warning();
+    Notice::warning(Reason::NoSourceRange, format!("On node {node}: {explanation}"))
+}
+
+pub fn truncated_ranges(node: &str, ip: IpAddr) -> Notice {
+    let message = format!(
+        "The port filter of node {node} is full, so {ip} denies some clients that {} lists. Move the ranges to \
+         spec.loadBalancerSourceRanges",
+        source_ranges::LEGACY_ANNOTATION
+    );
+    Notice::warning(Reason::PortFilterFull, message)
 }
 
 pub fn port_filter_full(node: &str, ip: IpAddr) -> Notice {
@@ -140,13 +155,14 @@ pub fn port_filter_full(node: &str, ip: IpAddr) -> Notice {
     Notice::warning(Reason::PortFilterFull, message)
 }
 
-/// Builds the warning for a Service port that is left to kube-proxy, because this node's firewall has stopped a SYN.
-pub(crate) fn port_blocked(node: &str, port: SocketAddr) -> Notice {
+/// Builds the warning for a Service port that is left to kube-proxy, because that has helped a client whom a firewall
+/// stopped.
+pub(crate) fn port_fell_back(node: &str, port: SocketAddr) -> Notice {
     let message = format!(
-        "A NetworkPolicy or firewall on node {node} stopped a client's connection to {port}, so kube-proxy serves that \
-         port without direct server return (DSR) for five minutes. Policies then see node IPs, so they can't restrict \
-         this Service's clients. To restrict clients, use loadBalancerSourceRanges or externalTrafficPolicy: Local. To \
-         keep DSR, allow all clients"
+        "A NetworkPolicy or firewall stopped a client's connection to {port}, but admitted it with the IP of node \
+         {node}. kube-proxy therefore serves that port without direct server return (DSR) for five minutes. A policy \
+         that admits nodes can't restrict this Service's clients. To restrict clients, use loadBalancerSourceRanges or \
+         externalTrafficPolicy: Local. To keep DSR, allow all clients"
     );
     Notice::warning(Reason::ForwardingOff, message)
 }

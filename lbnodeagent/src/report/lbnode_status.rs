@@ -8,36 +8,33 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::event::truncate;
+use bgp::status::{DaemonSocket, UnadvertisedCause};
 use crds::lbnode::{
     AddressConflict, AnnouncedAddress, AnnouncementProblem, AnnouncingInterface, Interface, LBNodeStatus, MAX_MOVES,
-    MAX_PROBLEM_BYTES, MAX_TEXT_BYTES, MAX_VIPS, RoutingDaemon, UnannouncedAddress, VipMove,
+    MAX_TEXT_BYTES, MAX_VIPS, RoutingDaemon, UnannouncedAddress, VipMove,
 };
 use crds::lbnodeagent::CALICO_DUMMY_INTERFACE;
 use crds::problem::{NodeProblem, ProblemReason};
 use crds::servicegroup::Group;
 use crds::state::MAX_HISTORY_ENTRIES;
 use crds::{Family, limits};
-use decisions::placement::config::{InterfaceSelector, NodeConfig};
+use decisions::placement::config::NodeConfig;
 use decisions::placement::election;
 use decisions::placement::eligibility::{RestrictionEffect, RestrictionReason};
 use decisions::placement::node_identity::IdentityProgram;
 use decisions::placement::node_network::NodeNetwork;
-use decisions::placement::node_problem::{ServiceProxy, join_or_none};
 use decisions::placement::plan::{
     self, GroupIndex, LinkAddress, ManagedService, Placement, ServiceIndex, UnannouncedReason, VipPlan, misrouted_vips,
 };
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
+use linux::kernel::KernelAddress;
+use linux::neighbor::frame;
 pub use write::{StatusWriteScheduler, write_status};
 
-use crate::bgp::status::{DaemonSocket, UnadvertisedCause};
-use crate::dataplane::kube_proxy::KubeProxyFault;
-use crate::report::event_messages;
 use crate::report::unadvertised_vips::{self, VipRoute};
-use crate::vips::kernel::{IPVS_INTERFACE, KernelAddress};
-use crate::vips::neighbor::frame;
+use crate::report::{event_messages, node_problems};
 
 /// When each VIP was first announced, and which VIPs recently moved here. The LBNode reports both, and the kernel
 /// records neither.
@@ -87,30 +84,8 @@ pub struct StatusInput<'a> {
     pub dead_nodes: Vec<&'a str>,
     /// The name of the LBNodeAgent in use.
     pub configuration: Option<&'a str>,
-    /// The problem with this node's configuration, if any.
-    pub problem: Option<String>,
-    /// The fault of this node's kube-proxy, if any, and the health port that was probed.
-    pub proxy_fault: Option<(KubeProxyFault, u16)>,
-    /// The program that implements Services on this node.
-    pub proxy: ServiceProxy,
-    /// Why this node can't deliver connections to Pods, once that has lasted long enough to report.
-    pub not_ready_problem: Option<(ProblemReason, String)>,
-    /// Describes how the kubelet or the CNI plugin has mistaken a VIP for the node IP.
-    pub identity_problem: Option<(ProblemReason, String)>,
-    /// Describes the health checks that this node fails.
-    pub health_problem: Option<String>,
-    /// Lists the members that respond to gossip but not to the failure detector.
-    pub closed_port_problem: Option<String>,
-    /// Explains why the port filter isn't working. Without the filter, the node's own ports are exposed on its VIPs.
-    pub open_ports_problem: Option<String>,
-    /// Explains why replies don't use the interface or gateway that a ServiceGroup specifies.
-    pub reply_routing_problem: Option<String>,
-    /// Why the cached Services or EndpointSlices may be outdated.
-    pub watch_problem: Option<String>,
-    /// Describes each limit that other components have found to be exceeded.
-    pub exceeded_limits: Vec<String>,
-    /// Whether the kernel answers ARP requests for the addresses of other interfaces (`arp_ignore` is 0).
-    pub answers_arp_for_all: bool,
+    /// The problems that the agent's components report. If several have the same reason, the first one is listed.
+    pub problems: &'a [NodeProblem],
     /// This node's configuration, or `None` if no LBNodeAgent applies.
     pub config: Option<&'a NodeConfig>,
     pub network: &'a NodeNetwork,
@@ -164,7 +139,7 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
         default_interface_v6: default_interface(Family::V6),
         gateways: to_strings(list_gateways(input.network)),
         addresses: to_strings(input.network.kernel.foreign_addresses()),
-        api_address: held_api_address(input),
+        api_address: held_control_plane_vip(input),
         routing_daemon: input.routing.cloned(),
         dummy_interfaces: list_dummy_interfaces(input),
         moves: input.history.moves.iter().take(MAX_MOVES).cloned().collect(),
@@ -172,12 +147,8 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
     };
     add_vips(&mut status, input);
 
-    let exceeded = input.exceeded_limits.iter().cloned().map(Some);
-    let exceeded = exceeded.chain(truncate_lists(&mut status));
-    status.problems = collect_problems(
-        input,
-        limits::exceeded_message(&format!("node {}", input.node), exceeded),
-    );
+    let exceeded = ProblemReason::LimitExceeded.with_messages(truncate_lists(&mut status).into_iter().flatten());
+    status.problems = node_problems::merge_problems(input.node, input.problems.iter().chain(&exceeded));
     status.problem = crds::lbnode::join_problems(status.problems.iter().map(|problem| problem.message.clone()));
     status
 }
@@ -255,7 +226,7 @@ fn list_interfaces(input: &StatusInput<'_>, mut numbered: BTreeMap<String, BTree
 }
 
 /// Returns the control-plane VIP if this node holds it. It is also listed in `addresses`.
-fn held_api_address(input: &StatusInput<'_>) -> Option<AnnouncingInterface> {
+fn held_control_plane_vip(input: &StatusInput<'_>) -> Option<AnnouncingInterface> {
     let link = input
         .network
         .kernel
@@ -302,7 +273,7 @@ fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
             Placement::Routed(_) => status.routed += 1,
             Placement::Conflict(placed, mac) => status.conflicts.push(conflict_entry(*ip, *mac, &placed.interface)),
             Placement::Unannounced(reason) => status.unannounced.extend(explain_unannounced(input, *ip, *reason)),
-            Placement::PendingProbe(_) | Placement::OtherNode(_) => {}
+            Placement::PendingProbe(_) | Placement::PendingHandover(_) | Placement::OtherNode(_) => {}
         }
     }
 
@@ -358,32 +329,6 @@ fn conflict_entry(ip: IpAddr, mac: frame::Mac, interface: &str) -> AddressConfli
 
 fn to_strings(items: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
-}
-
-fn collect_problems(input: &StatusInput<'_>, limit_problem: Option<String>) -> Vec<NodeProblem> {
-    let local = input.problem.clone().or_else(|| missing_interface_problem(input));
-    let bgp = input.routing.and_then(|daemon| daemon.configuration_problem.clone());
-    let mut messages = BTreeMap::from([
-        (ProblemReason::Configuration, local),
-        (ProblemReason::Bgp, bgp),
-        (ProblemReason::Ipvs, ipvs_arp_problem(input)),
-        (ProblemReason::KubeProxy, kube_proxy_problem(input)),
-        (ProblemReason::CannotServe, input.health_problem.clone()),
-        (ProblemReason::ClosedPort, input.closed_port_problem.clone()),
-        (ProblemReason::OpenPorts, input.open_ports_problem.clone()),
-        (ProblemReason::ReplyRouting, input.reply_routing_problem.clone()),
-        (ProblemReason::WatchInterrupted, input.watch_problem.clone()),
-        (ProblemReason::LimitExceeded, limit_problem),
-    ]);
-    let not_ready = input.not_ready_problem.iter().filter(|_| !input.is_excluded());
-    for (reason, message) in input.identity_problem.iter().chain(not_ready) {
-        messages.insert(*reason, Some(message.clone()));
-    }
-
-    let present = messages
-        .into_iter()
-        .filter_map(|(reason, message)| Some(reason.with_message(truncate(&message?, MAX_PROBLEM_BYTES))));
-    present.collect()
 }
 
 /// Explains why a VIP isn't announced, if this node is the one that should report it. A cluster-wide reason is only
@@ -456,8 +401,16 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
 }
 
 fn explain_release(input: &StatusInput<'_>, ip: IpAddr, reason: RestrictionReason) -> (AnnouncementProblem, String) {
-    if let (RestrictionReason::MistakenForNodeIp(_), Some((_, advice))) = (reason, &input.identity_problem) {
-        return (AnnouncementProblem::NoInterface, advice.clone());
+    let is_about_node_ip = |problem: &&NodeProblem| {
+        matches!(
+            problem.known_reason(),
+            Some(ProblemReason::Calico | ProblemReason::NodeAddress)
+        )
+    };
+    if let RestrictionReason::MistakenForNodeIp(_) = reason
+        && let Some(problem) = input.problems.iter().find(is_about_node_ip)
+    {
+        return (AnnouncementProblem::NoInterface, problem.message.clone());
     }
 
     let problem = if reason.is_link_change() {
@@ -528,64 +481,6 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
     )
 }
 
-/// Explains why this node has no interface for local VIPs. Returns `None` if it has one, or if no LBNodeAgent applies.
-fn missing_interface_problem(input: &StatusInput<'_>) -> Option<String> {
-    let config = input.config?;
-    if !plan::subnets_by_interface(input.network, config).is_empty() || !input.network.assigned_ranges.is_empty() {
-        return None;
-    }
-    // The guard that has released the subnets reports its own problem.
-    let released = input.network.released_subnets();
-    if released.iter().any(|(.., reason)| !reason.is_link_change()) {
-        return None;
-    }
-    if let Some((.., reason)) = released.first() {
-        let (node, cause) = (input.node, reason.description());
-        return Some(format!("node {node} has no usable interface for now, because {cause}"));
-    }
-
-    let names: Vec<&str> = input
-        .network
-        .kernel
-        .links
-        .iter()
-        .filter(|link| !link.is_loopback && !config.is_dummy(&link.name))
-        .map(|link| link.name.as_str())
-        .collect();
-    let available = join_or_none(&names);
-    let node = input.node;
-
-    Some(match &config.local_interfaces {
-        InterfaceSelector::Default => format!(
-            "localInterface \"default\" names no usable interface of node {node} (it has {available}): it has no \
-             default route, or its interface is down or has no address. Name the interface in the LBNodeAgent"
-        ),
-        InterfaceSelector::Matching(pattern) => format!(
-            "localInterface \"{pattern}\" matches no usable interface of node {node} (it has {available}). Correct it \
-             in the LBNodeAgent"
-        ),
-    })
-}
-
-/// If IPVS mode makes this node answer ARP requests for other nodes' VIPs, explains how to fix that.
-fn ipvs_arp_problem(input: &StatusInput<'_>) -> Option<String> {
-    let is_ipvs = input.network.kernel.link_by_name(IPVS_INTERFACE).is_some();
-    (is_ipvs && input.answers_arp_for_all).then(|| {
-        format!(
-            "kube-proxy of node {} runs in IPVS mode without strictARP, so the node answers ARP for the addresses of \
-             all Services: set ipvs.strictARP: true in the configuration of kube-proxy, and restart it",
-            input.node
-        )
-    })
-}
-
-/// Describes a kube-proxy fault that may break connections to this node's VIPs. Returns `None` if the node is excluded
-/// from holding VIPs.
-fn kube_proxy_problem(input: &StatusInput<'_>) -> Option<String> {
-    let (fault, port) = input.proxy_fault.filter(|_| !input.is_excluded())?;
-    Some(fault.message(input.proxy, input.node, port))
-}
-
 fn unannounced_entry(ip: IpAddr, reason: &str, message: &str) -> UnannouncedAddress {
     let truncated = message.get(..message.floor_char_boundary(MAX_TEXT_BYTES));
     UnannouncedAddress {
@@ -604,10 +499,10 @@ mod tests {
     use decisions::placement::eligibility::{Restriction, Scope};
     use decisions::placement::plan::InterfaceVip;
     use ipnet::IpNet;
+    use linux::kernel::{DefaultRoute, IPVS_INTERFACE, KernelSnapshot, Link, VipAddress};
     use serde_json::json;
 
     use super::*;
-    use crate::vips::kernel::{DefaultRoute, KernelSnapshot, Link, VipAddress};
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -639,6 +534,7 @@ mod tests {
                     link: 2,
                     metric: 0,
                     gateway: None,
+                    is_advertised: false,
                 })
                 .into(),
             ..KernelSnapshot::default()
@@ -736,23 +632,16 @@ mod tests {
         let groups = GroupIndex::new([("segment".to_owned(), group)].into(), BTreeMap::new());
         let duplicates = BTreeMap::from([((2, ip("10.0.0.7")), [2, 0, 0, 0, 0, 7])]);
 
+        let arp_flux = answers_arp_for_all.then(|| "eth0".to_owned()).into_iter().collect();
+        let problems = config.map(|config| node_problems::check_interfaces("a", network, config, &arp_flux));
+        let problems = problems.unwrap_or_default();
+
         let mut input = StatusInput {
             node: "a",
             members: BTreeSet::from(["a", "b"]),
             dead_nodes: Vec::new(),
             configuration: Some("purelb/default"),
-            problem: None,
-            proxy_fault: None,
-            not_ready_problem: None,
-            proxy: ServiceProxy::KubeProxy,
-            identity_problem: None,
-            health_problem: None,
-            closed_port_problem: None,
-            open_ports_problem: None,
-            reply_routing_problem: None,
-            watch_problem: None,
-            exceeded_limits: Vec::new(),
-            answers_arp_for_all,
+            problems: &problems,
             config,
             network,
             plan: &plan,
@@ -802,15 +691,6 @@ mod tests {
             entries = list_unadvertised(&StatusInput {
                 members: BTreeSet::new(),
                 dead_nodes: Vec::new(),
-                exceeded_limits: Vec::new(),
-                problem: None,
-                not_ready_problem: None,
-                identity_problem: None,
-                health_problem: None,
-                closed_port_problem: None,
-                open_ports_problem: None,
-                reply_routing_problem: None,
-                watch_problem: None,
                 plan: &plan,
                 services: &services,
                 unadvertised: &causes,
@@ -1087,7 +967,7 @@ mod tests {
         assert_eq!(status_on_kernel(&kernel, false, None, &[], &[]).api_address, None);
 
         kernel.addresses.push(KernelAddress {
-            is_api_address: true,
+            is_control_plane_vip: true,
             ..KernelAddress::new(2, ip("10.0.0.1"), 24)
         });
         let status = status_on_kernel(&kernel, false, None, &[], &[]);
@@ -1161,31 +1041,30 @@ mod tests {
 
     #[test]
     fn status_joins_all_node_problems() {
-        let config = config("^bond");
-        let problem_text = |is_withdrawn: bool, length: usize| {
-            let status = status_with(&network(is_withdrawn), false, Some(&config), &[], &[], |input| {
-                input.proxy_fault = Some((KubeProxyFault::StoppedAnswering, 10256));
-                input.closed_port_problem = Some("x".repeat(length));
+        let problem_text = |length: usize| {
+            let problems = [
+                ProblemReason::ClosedPort.with_message("x".repeat(length)),
+                ProblemReason::KubeProxy.with_message("no rules"),
+            ];
+            let mut text = None;
+            status_with(&network(false), false, None, &[], &[], |input| {
+                let input = StatusInput {
+                    members: BTreeSet::new(),
+                    dead_nodes: Vec::new(),
+                    problems: &problems,
+                    ..*input
+                };
+                text = build_status(&input).problem;
             });
-            status.problem.unwrap_or_default()
+            text.unwrap()
         };
 
-        let status = status_with(&network(false), false, Some(&config), &[], &[], |input| {
-            input.proxy_fault = Some((KubeProxyFault::Unhealthy, 10256));
-        });
-        assert_eq!(status.problems.len(), 2);
-
-        let problem = problem_text(false, 3);
-        let problems: Vec<&str> = crds::lbnode::split_problems(&problem).collect();
-        assert_eq!(problems.len(), 3, "{problem}");
-        assert!(problems[0].starts_with("localInterface \"^bond\" matches no usable interface"));
-        assert!(problems[1].starts_with("kube-proxy of this node no longer answers on port 10256"));
-        assert_eq!(problems[2], "xxx");
+        let problem = problem_text(3);
         assert!(
-            !problem_text(true, 3).contains("kube-proxy"),
-            "the node carries no addresses"
+            crds::lbnode::split_problems(&problem).eq(["no rules", "xxx"]),
+            "{problem}"
         );
-        assert_eq!(problem_text(false, 2000).len(), crds::lbnode::MAX_PROBLEM_BYTES);
+        assert_eq!(problem_text(2000).len(), crds::lbnode::MAX_PROBLEM_BYTES);
     }
 
     #[test]

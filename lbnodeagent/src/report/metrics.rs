@@ -6,10 +6,15 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bgp::status::SentPrefixCounts;
 use crds::ServiceKey;
 use crds::problem::{NodeProblem, ProblemReason};
 use crds::state::BfdSession;
 use daemon::ApiClientMetrics;
+use dataplane::dsr::counters::FlowCounter;
+use linux::neighbor::AnnouncementCounters;
+use liveness::detector::DetectorCounters;
+use liveness::gossip::GossipMetrics;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
@@ -18,12 +23,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use strum::{EnumIter, IntoEnumIterator, IntoStaticStr, VariantNames};
-
-use crate::bgp::status::SentPrefixCounts;
-use crate::dataplane::forwarding::counters::FlowCounter;
-use crate::liveness::detector::DetectorCounters;
-use crate::liveness::members::GossipMetrics;
-use crate::vips::neighbor::AnnouncementCounters;
 
 /// A gauge that is 1 for each Service and VIP that this node announces. It is implemented by hand because a [`Family`]
 /// would use twice as much memory.
@@ -175,7 +174,7 @@ impl AgentMetrics {
         self.register_agent(registry.sub_registry_with_prefix("lbnodeagent"));
 
         let election = registry.sub_registry_with_prefix("election");
-        register_metrics! { election;
+        daemon::register_metrics! { election;
             "lease_healthy", self.is_member, "1 while this node is a member, or the only node";
             "member_count", self.members, "Gossip members, including this node";
             "subnet_count", self.subnets, "Subnets across all candidate nodes";
@@ -184,7 +183,7 @@ impl AgentMetrics {
         }
 
         let standby = registry.sub_registry_with_prefix("standby");
-        register_metrics! { standby;
+        daemon::register_metrics! { standby;
             "watched", self.probe_targets, "Peer addresses that this node monitors continuously";
         }
         self.detector.register(standby);
@@ -213,12 +212,12 @@ impl AgentMetrics {
     }
 
     fn register_agent(&self, agent: &mut Registry) {
-        register_metrics! { agent;
+        daemon::register_metrics! { agent;
             "announced", self.announced, "1 for each address this node announces";
         }
 
         self.announcements.register(agent);
-        register_metrics! { agent;
+        daemon::register_metrics! { agent;
             "forwarding", self.forwarding, "1 if the node uses direct server return (DSR)";
             "flow_table_full", self.flow_table_full, "1 if the DSR flow table had no room for a flow in the last minute";
             "dead_nodes", self.dead_nodes, "Other nodes whose agent and kernel are both unresponsive";

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::bgp::status::UnadvertisedCause;
+use bgp::status::UnadvertisedCause;
 
 /// Fewer consecutive VIPs are listed one by one.
 const MIN_VIPS_IN_RANGE: usize = 8;

@@ -4,12 +4,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::Uptime;
-use lbnodeagent::api_address::election::{
+use control_plane_vip::election::{
     ADDRESS_LIFETIME, BEACON_INTERVAL, Election, ElectionInput, NodeStatus, ServerHealth,
 };
-use lbnodeagent::api_address::takeover_check::{CheckAction, LinkEvidence, TakeoverCheck};
-use lbnodeagent::liveness::detector::PeerState;
+use control_plane_vip::takeover_check::{CheckAction, LinkEvidence, TakeoverCheck};
+use decisions::Uptime;
+use liveness::detector::PeerState;
 
 use super::harness::rng::Rng;
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use crds::Family;
 use decisions::Uptime;
 use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
-use lbnodeagent::liveness::detector::packet::node_id;
-use lbnodeagent::liveness::detector::{
+use liveness::detector::packet::node_id;
+use liveness::detector::{
     DETECTOR_PORT, FailureDetector, IncomingProbe, OutgoingMessage, PeerState, PeerStates, ProbeAssignment, ProbeMode,
 };
-use lbnodeagent::liveness::members::{LiveMembers, Member, NodeMeta};
-use lbnodeagent::liveness::probe_assignment;
-use lbnodeagent::liveness::probe_assignment::PROBERS_PER_TARGET;
+use liveness::gossip::{LiveMembers, Member, NodeMeta};
+use liveness::probe_assignment;
+use liveness::probe_assignment::PROBERS_PER_TARGET;
 
 use super::harness::node::base_snapshot;
 use super::harness::rng::Rng;

@@ -25,13 +25,15 @@ use std::fmt::Display;
 use std::io::Write;
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crds::Family;
+use crds::lbnode::LBNodeStatus;
 use decisions::Uptime;
 use lbnodeagent::agent::AgentInput;
-use lbnodeagent::liveness::detector::packet::node_id;
-use lbnodeagent::liveness::members::HolderMessage;
+use liveness::detector::packet::node_id;
+use liveness::gossip::HolderMessage;
 
 use self::event::SimEvent;
 use self::node::SimNode;
@@ -64,6 +66,8 @@ pub(crate) struct Simulation {
     pub(crate) health_requests: u32,
     /// All problems that nodes have ever reported.
     pub(crate) problems: BTreeSet<(usize, String)>,
+    /// Every LBNode write, with its node.
+    pub(crate) lbnode_writes: Vec<(usize, Arc<LBNodeStatus>)>,
     /// All nodes that others have ever reported as dead.
     pub(crate) dead_nodes: BTreeSet<String>,
     /// Whether any node has ever gossiped that.
@@ -143,6 +147,7 @@ impl Simulation {
             full_syncs: 0,
             health_requests: 0,
             problems: BTreeSet::new(),
+            lbnode_writes: Vec::new(),
             dead_nodes: BTreeSet::new(),
             has_forwarding_failed: false,
             now: Uptime::ZERO,

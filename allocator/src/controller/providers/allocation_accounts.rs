@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use crds::record::Granted;
+use crds::record::ServiceRecord;
 use crds::service::{allocated_from, has_forged_finalizers, ingress, reservation_groups};
 use crds::servicegroup::Group;
-use decisions::allocation::ipam_offers::IpamReservation;
 use decisions::allocation::ledger::Ledger;
+use decisions::allocation::ledger::ipam_offers::IpamReservation;
 
 use crate::controller::service_cache::KeyedService;
 use crate::ipam::ReleaseTarget;
@@ -56,7 +56,7 @@ pub(super) fn next_account_action<'a>(
 /// Records in the ledger which addresses a Service got from IPAM providers. If the Service has no condition that lists
 /// its granted addresses, they are taken from its status, unless another controller wrote that status (`is_foreign`).
 pub(super) fn adopt_into_accounts(ledger: &mut Ledger, service: &KeyedService, is_foreign: bool) {
-    let granted = Granted::read(service);
+    let granted = ServiceRecord::read(service).granted();
     let (addresses, mut groups): (Vec<IpAddr>, Vec<&str>) = match &granted {
         Some(granted) => (granted.addresses.iter().map(|(ip, _)| *ip).collect(), granted.groups()),
         None if is_foreign => return,

@@ -61,10 +61,10 @@ subjects:
 apiVersion: v1
 kind: Pod
 metadata:
-  {{- include "purelb.metadata" $test | nindent 2 }}
-  annotations:
-    {{- $hook | nindent 4 }}
-    helm.sh/hook-weight: "1"
+  name: purelb-test
+  namespace: {{ .Release.Namespace }}
+  {{- $annotations := set (fromYaml $hook) "helm.sh/hook-weight" "1" }}
+  {{- include "purelb.podMetadata" (dict "root" . "component" "test" "workload" "allocator" "annotations" $annotations) | nindent 2 }}
 spec:
   restartPolicy: Never
   serviceAccountName: purelb-test

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use crds::Family;
 
 use super::{AddressGrant, AllocationContext, is_in_ranges};
+use crate::allocation::ledger::pool_allocator::SearchOrder;
 use crate::allocation::message_parts::RedactedServices;
-use crate::allocation::pool_allocator::SearchOrder;
 use crate::allocation::refusal::Refusal;
 
 /// Addresses that a Service had before it was restored from a backup, and did not get back.
@@ -55,7 +55,7 @@ impl AllocationContext<'_> {
     }
 
     /// Explains why the Service can't have its former address `ip`. `None` if the address is available.
-    fn former_obstacle(&self, ip: IpAddr) -> Option<String> {
+    pub(super) fn former_obstacle(&self, ip: IpAddr) -> Option<String> {
         let Self { ledger, request, .. } = self;
         if let Some(host) = ledger.foreign_hosts().by_address().get(&ip) {
             return Some(format!("is in use by {host}"));

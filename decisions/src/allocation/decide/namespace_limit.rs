@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use crds::{Family, ServiceKey};
 
 use super::{AddressResult, AllocationContext, of_family, offered};
-use crate::allocation::namespace_usage::CountedAddresses;
+use crate::allocation::ledger::namespace_usage::CountedAddresses;
 use crate::allocation::refusal::Refusal;
 
 impl AllocationContext<'_> {

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use crds::{AddressRange, Family, ServiceKey};
 
-use crate::allocation::claim::AddressClaim;
-use crate::allocation::ipam_query::{AvoidedAddresses, IpamError, IpamQuery, RequestedAddresses};
+use crate::allocation::addresses::claim::AddressClaim;
+use crate::allocation::addresses::ipam_query::{AvoidedAddresses, IpamError, IpamQuery, RequestedAddresses};
+use crate::allocation::addresses::reserved::ReservedReason;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::AddressRequest;
-use crate::allocation::reserved::ReservedReason;
 
 /// The maximum number of `externalIPs` that a query tells the provider to avoid. A limit is needed because anyone who
 /// can create a Service can list external IPs.
@@ -75,8 +75,9 @@ pub fn check_offer(
     let refuse = |error| provider_refusal(ledger, group, error);
     // If the Service already has the address, it was checked when it was assigned. A pool that was added later must not
     // revoke it.
-    let is_api_address = ledger.reserved().reason_to_revoke(ip, service) == Some(&ReservedReason::ApiAddress);
-    if ledger.addresses_of(service).contains(&ip) && !is_api_address {
+    let is_control_plane_vip =
+        ledger.reserved().reason_to_revoke(ip, service) == Some(&ReservedReason::ControlPlaneVip);
+    if ledger.addresses_of(service).contains(&ip) && !is_control_plane_vip {
         return Ok(());
     }
     if let Some((other, _)) = ledger.pool_of(ip) {

@@ -11,11 +11,9 @@
 use std::net::IpAddr;
 
 use crds::annotations::{ADDRESSES, SERVICE_GROUP};
-use crds::record::{self, FOREIGN_REQUEST, Granted};
-use k8s_openapi::api::core::v1::Service;
+use crds::record::{self, FOREIGN_REQUEST, RequestRecord, ServiceRecord};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{ForeignAnnotation, ForeignRequest, foreign_annotations, has_pin, lists};
@@ -25,39 +23,14 @@ use crate::allocation::request::{named_groups, requested_addresses};
 /// A digest has this many bytes of a SHA-256 hash. A collision would only hide an edit from its own author.
 const DIGEST_BYTES: usize = 8;
 
-/// The message of the [`FOREIGN_REQUEST`] condition. Later releases must compute the same digests, or an upgrade would
-/// look like an edit.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct RequestRecord {
-    /// The digest of the last settled static IPs.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    addresses: Option<String>,
-    /// The digest of the last settled pool name.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pool: Option<String>,
-    /// Digests of the keys and values that lost against the same annotation with another prefix. Removing the winner
-    /// isn't an edit.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    shadowed: Vec<String>,
-    /// Whether the foreign sharing key has taken effect.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) sharing: bool,
-}
-
-impl RequestRecord {
-    pub(super) fn read(service: &Service) -> Option<Self> {
-        serde_json::from_str(&record::condition(service, FOREIGN_REQUEST)?.message).ok()
-    }
-
-    fn settled(&self, equivalent: &str) -> Option<&str> {
-        let digest = if equivalent == ADDRESSES {
-            &self.addresses
-        } else {
-            &self.pool
-        };
-        digest.as_deref()
-    }
+/// The digest of the last settled value of `equivalent`'s foreign counterpart.
+fn settled<'a>(record: &'a RequestRecord, equivalent: &str) -> Option<&'a str> {
+    let digest = if equivalent == ADDRESSES {
+        &record.addresses
+    } else {
+        &record.pool
+    };
+    digest.as_deref()
 }
 
 fn digest_of(text: &str) -> String {
@@ -99,16 +72,18 @@ impl ForeignRequest<'_> {
         let Some((foreign, digest)) = self.winner(equivalent) else {
             return false;
         };
-        RequestRecord::read(self.service).is_some_and(|record| {
-            record.settled(equivalent) != Some(digest.as_str())
-                && !record.shadowed.contains(&foreign.entry_digest(&digest))
-        })
+        ServiceRecord::read(self.service)
+            .foreign_request()
+            .is_some_and(|record| {
+                settled(&record, equivalent) != Some(digest.as_str())
+                    && !record.shadowed.contains(&foreign.entry_digest(&digest))
+            })
     }
 
     /// Builds the [`FOREIGN_REQUEST`] condition for a Service that has `addresses` from now on. A Service has the
     /// condition from its first address on, unless the installation ignores foreign annotations.
     pub(crate) fn record_condition(&self, addresses: &[IpAddr], now: Timestamp) -> Option<Condition> {
-        let before = RequestRecord::read(self.service);
+        let before = ServiceRecord::read(self.service).foreign_request();
         if !self.ledger.reads_foreign_annotations() || (before.is_none() && addresses.is_empty()) {
             return None;
         }
@@ -139,7 +114,7 @@ impl ForeignRequest<'_> {
     fn settled_digest(&self, equivalent: &str, before: Option<&RequestRecord>, addresses: &[IpAddr]) -> Option<String> {
         let current = self.winner(equivalent).map(|(_, digest)| digest);
         let Some(before) = before else { return current };
-        let previous = before.settled(equivalent).map(ToOwned::to_owned);
+        let previous = settled(before, equivalent).map(ToOwned::to_owned);
         if !self.is_edited(equivalent) {
             return previous;
         }
@@ -155,7 +130,7 @@ impl ForeignRequest<'_> {
         }
 
         // If only a part of the edit is applied, forget the previous value, so that reverting moves the Service back.
-        let granted = Granted::read(self.service);
+        let granted = ServiceRecord::read(self.service).granted();
         let is_new = |ip: &&IpAddr| granted.as_ref().is_some_and(|granted| !granted.contains(**ip));
         let is_requested = |ip: &IpAddr| match equivalent {
             ADDRESSES => lists(&pins, *ip),

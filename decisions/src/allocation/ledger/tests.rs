@@ -239,7 +239,7 @@ fn foreign_service_wins_the_conflict() {
 
 #[test]
 fn node_address_is_refused_and_revoked() {
-    use crate::allocation::reserved::NodeAddresses;
+    use crate::allocation::addresses::reserved::NodeAddresses;
     let mut ledger = Ledger::default();
     ledger.set_groups(parse_groups(&[(
         "g",

@@ -4,13 +4,14 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 
 use super::*;
-use crate::allocation::claim::{AddressClaim, EndpointPolicy};
-use crate::allocation::condition::{self, AllocatedCondition};
+use crate::allocation::addresses::claim::{AddressClaim, EndpointPolicy};
+use crate::allocation::addresses::reserved::ServiceSpecAddresses;
 use crate::allocation::decide::decide_addresses;
-use crate::allocation::events;
 use crate::allocation::ledger::Ledger;
+use crate::allocation::report::events;
 use crate::allocation::request::AddressRequest;
-use crate::allocation::reserved::ServiceSpecAddresses;
+use crate::allocation::service_status::condition;
+use crate::allocation::service_status::condition::AllocatedCondition;
 use crate::fixtures::{claim, ip, parse_groups, request};
 
 const GROUP_SPECS: [(&str, &str); 3] = [
@@ -42,6 +43,7 @@ const fn kind_if_naming_services(refusal: &Refusal) -> Option<&'static str> {
         | Refusal::NoPrefix(_)
         | Refusal::NotSelected(_)
         | Refusal::UnknownGroup { .. }
+        | Refusal::NamespaceUnserved { .. }
         | Refusal::Rejected { .. }
         | Refusal::Awaited { .. }
         | Refusal::NoFamily { .. }

@@ -105,7 +105,7 @@ fn too_many_ports_disable_sharing_with_warning() {
             (shares, count.min(MAX_PORTS + 1))
         );
 
-        let message = crate::allocation::lint::lint_annotations(&service).map(|event| event.message);
+        let message = crate::allocation::report::lint::lint_annotations(&service).map(|event| event.message);
         let expected = (!shares).then(|| {
             "purelb.io/allow-shared-ip has no effect: only Services with at most 1000 ports can share an address"
                 .to_owned()

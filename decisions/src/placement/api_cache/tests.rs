@@ -1,8 +1,8 @@
+use crds::record;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
 use super::*;
-
 use crate::fixtures::{ip, watch_apply_event};
 
 /// A Service that has been granted two addresses, one of which already has an owner.
@@ -380,6 +380,22 @@ fn node_address_is_reserved_unless_vip() {
         .into_keys()
         .filter(|ip| pool.contains(&ip.to_string()));
     assert_eq!(pool_addresses.count(), MAX_RESERVED_PER_NODE);
+}
+
+#[test]
+fn listed_vip_does_not_count_towards_a_nodes_addresses() {
+    let mut cache = cache_with_nodes(&[]);
+    let own = (1..=MAX_RESERVED_PER_NODE).map(|host| format!("10.7.0.{host}"));
+    let ips = std::iter::once("10.0.0.1".to_owned()).chain(own);
+    let addresses: Vec<_> = ips.map(|ip| json!({"type": "InternalIP", "address": ip})).collect();
+    apply_node(
+        &mut cache,
+        json!({"metadata": {"name": "m"}, "status": {"addresses": addresses}}),
+    );
+
+    assert_eq!(cache.reserved_addresses().len(), MAX_RESERVED_PER_NODE);
+    let counted = cache.addresses_without_vips(cache.node("m").unwrap());
+    assert_eq!(counted.count(), MAX_RESERVED_PER_NODE);
 }
 
 #[test]

@@ -185,3 +185,31 @@ fn invalid_pattern_is_named_in_error() {
         "{error}"
     );
 }
+
+#[test]
+fn unusable_dummy_interface_is_replaced_by_the_default() {
+    let mut kernel = KernelSnapshot::default();
+    for (index, name) in (1..).zip(["eth0", "vlan7", "spare0", "lo", "vlan-lb"]) {
+        kernel.links.push(Link {
+            index,
+            name: name.into(),
+            is_loopback: name == "lo",
+            is_noarp: name == "vlan-lb",
+            ..Link::default()
+        });
+    }
+    let node_ip = IpAddr::from([192, 0, 2, 1]);
+    let addresses = [1, 4].map(|link| crate::placement::kernel::KernelAddress::new(link, node_ip, 32));
+    kernel.addresses.extend(addresses);
+
+    let usable = ["kube-lb0", "lb1", "exactly-15-long", "spare0", "lo", "vlan-lb"];
+    let unusable = ["lo:vip", "a/b", "a b", "lb%d", "default", "all", "..", "eth0", "vlan7"];
+    for name in usable.into_iter().chain(unusable) {
+        let spec = json!({"localInterface": "vlan", "dummyInterface": name});
+        let mut config = NodeConfig::from_spec(&serde_json::from_value(spec).unwrap()).unwrap();
+        let problem = config.replace_unusable_dummy(&kernel, &[node_ip]);
+
+        assert_eq!(problem.is_none(), usable.contains(&name), "{name}: {problem:?}");
+        assert_eq!(config.dummy_interface, problem.map_or(name, |_| "kube-lb0"));
+    }
+}

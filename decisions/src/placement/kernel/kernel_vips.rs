@@ -37,7 +37,7 @@ impl KernelVips {
     /// desired VIP, and removes it otherwise. The control-plane VIP is never adopted.
     pub fn adopting(kernel: &KernelSnapshot, should_adopt: impl Fn(&KernelAddress) -> bool) -> Self {
         let is_vip =
-            |address: &&KernelAddress| address.is_managed || (!address.is_api_address && should_adopt(address));
+            |address: &&KernelAddress| address.is_managed || (!address.is_control_plane_vip && should_adopt(address));
 
         let mut acting_as_primary = BTreeSet::new();
         let is_displaced = |address: &&KernelAddress| address.is_secondary && address.ip.is_ipv4() && !is_vip(address);

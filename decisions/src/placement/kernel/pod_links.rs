@@ -26,9 +26,9 @@ pub struct LinkSelection {
 
 /// Removes Pod links from snapshots, and remembers the remaining links so that it can classify later changes.
 ///
-/// A Pod link is a veth or netkit link that isn't selected, has no default route, isn't a port of an uplink, and has
-/// only [Pod addresses](Self::is_pod_address). A link that was kept once is kept until it is deleted, so that an uplink
-/// that loses its addresses doesn't appear to be gone.
+/// A Pod link is a veth, netkit or ifb link that isn't selected, has no default route, isn't a port of an uplink, and
+/// has only [Pod addresses](Self::is_pod_address). A link that was kept once is kept until it is deleted, so that an
+/// uplink that loses its addresses doesn't appear to be gone.
 #[derive(Debug, Default)]
 pub struct PodLinkFilter {
     selection: LinkSelection,
@@ -136,7 +136,7 @@ mod tests {
     use crate::placement::kernel::DefaultRoute;
 
     /// A link's name, kind, address and master, and whether it is kept. Links are numbered from 1.
-    const LINKS: [(&str, &str, &str, Option<u32>, bool); 18] = [
+    const LINKS: [(&str, &str, &str, Option<u32>, bool); 20] = [
         ("uplink", "veth", "fe80::1/64", None, true),
         ("kube-lb0", "veth", "", None, true),
         ("br0", "bridge", "192.0.2.1/24", None, true),
@@ -155,6 +155,8 @@ mod tests {
         ("ens3.10", "vlan", "", None, true),
         ("swp1", "veth", "192.0.2.1/32", None, true),
         ("swp2", "veth", "192.0.2.1/32", None, true),
+        ("bwp1", "ifb", "fe80::4/64", None, false),
+        ("bwpdmz", "ifb", "", None, false),
     ];
 
     fn snapshot() -> KernelSnapshot {
@@ -175,6 +177,7 @@ mod tests {
             link: 1,
             metric: 0,
             gateway: None,
+            is_advertised: false,
         });
         kernel
     }

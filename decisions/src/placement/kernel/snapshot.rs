@@ -27,13 +27,14 @@ pub const ADDRESS_METRIC: u32 = 0x5075_4c42;
 
 /// The address protocol and metric that mark the control-plane VIP, which `lbnodeagent api-address` manages. Service
 /// VIPs use different values, so that node agents never remove the control-plane VIP.
-pub const API_ADDRESS_PROTOCOL: u8 = 0x51;
-pub const API_ADDRESS_METRIC: u32 = 0x5075_4c43;
+pub const CONTROL_PLANE_VIP_PROTOCOL: u8 = 0x51;
+pub const CONTROL_PLANE_VIP_METRIC: u32 = 0x5075_4c43;
 
 /// Name prefixes that CNI plugins use for Pod interfaces and for their own bridges and tunnels. These links are
 /// recognised by name rather than by kind, because the NIC of a containerised node is also a veth.
-const POD_INTERFACE_PREFIXES: [&str; 9] = [
+const POD_INTERFACE_PREFIXES: [&str; 10] = [
     "veth",
+    "bwp",
     "cali",
     "lxc",
     "cni",
@@ -76,9 +77,9 @@ impl Link {
         self.is_up && self.has_carrier
     }
 
-    /// Whether the link is of a kind that CNI plugins create for each Pod.
+    /// Whether the link is of a kind that CNI plugins create for each Pod. The `bandwidth` plugin adds an `ifb` link.
     pub fn has_pod_kind(&self) -> bool {
-        matches!(self.kind.as_str(), "veth" | "netkit")
+        matches!(self.kind.as_str(), "veth" | "netkit" | "ifb")
     }
 
     /// Whether the link has a name that well-known CNI plugins give to their links.
@@ -105,8 +106,8 @@ pub struct KernelAddress {
     /// Whether the agent may change or remove the address. True if the address is marked with [`ADDRESS_PROTOCOL`] or
     /// [`ADDRESS_METRIC`].
     pub is_managed: bool,
-    /// Whether this is the control-plane VIP, marked by [`API_ADDRESS_PROTOCOL`] or [`API_ADDRESS_METRIC`].
-    pub is_api_address: bool,
+    /// Whether this is the control-plane VIP, marked by [`CONTROL_PLANE_VIP_PROTOCOL`] or [`CONTROL_PLANE_VIP_METRIC`].
+    pub is_control_plane_vip: bool,
     /// Seconds until the kernel removes the address, or `None` if it never expires.
     pub expires_in: Option<u32>,
     /// `IFA_F_SECONDARY`: an IPv4 address that isn't the first in its subnet, or a temporary IPv6 address.
@@ -120,6 +121,9 @@ pub struct KernelAddress {
     pub is_deprecated: bool,
     /// `IFA_F_NOPREFIXROUTE`: the kernel added no prefix route for the address.
     pub has_no_prefix_route: bool,
+    /// Whether this is an unmanaged IPv6 address that lacks `IFA_F_PERMANENT` or has `IFA_F_MANAGETEMPADDR`, as those
+    /// from SLAAC and `DHCPv6` do. The lifetime alone doesn't tell, because a router can advertise an infinite one.
+    pub is_dynamic: bool,
 }
 
 impl KernelAddress {
@@ -131,13 +135,14 @@ impl KernelAddress {
             prefix_len,
             protocol: None,
             is_managed: false,
-            is_api_address: false,
+            is_control_plane_vip: false,
             expires_in: None,
             is_secondary: false,
             is_tentative: false,
             is_dad_failed: false,
             is_deprecated: false,
             has_no_prefix_route: false,
+            is_dynamic: false,
         }
     }
 
@@ -168,7 +173,7 @@ impl KernelAddress {
         let is_expiring = self.expires_in.is_some() && self.prefix_len == crds::prefix::LENGTH;
         let is_unreliable =
             self.ip.is_ipv6() && (self.is_tentative || self.is_dad_failed || self.is_deprecated && !is_expiring);
-        !self.is_managed && !self.is_api_address && !link_local && !is_unreliable
+        !self.is_managed && !self.is_control_plane_vip && !link_local && !is_unreliable
     }
 }
 
@@ -182,6 +187,8 @@ pub struct DefaultRoute {
     pub metric: u32,
     /// The next hop. `None` if the route has no next hop, or if the next hop is in the other IP family.
     pub gateway: Option<IpAddr>,
+    /// `RTPROT_RA`: the route comes from a router advertisement.
+    pub is_advertised: bool,
 }
 
 /// Links, addresses and default routes of one network namespace at one moment.
@@ -249,7 +256,7 @@ impl KernelSnapshot {
 
     /// The control-plane VIPs that `lbnodeagent api-address` holds on this node.
     pub fn api_addresses(&self) -> impl Iterator<Item = &KernelAddress> {
-        self.addresses.iter().filter(|address| address.is_api_address)
+        self.addresses.iter().filter(|address| address.is_control_plane_vip)
     }
 
     /// The addresses that belong to the node itself or to other programs on it. This excludes managed VIPs,

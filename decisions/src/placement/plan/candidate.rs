@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use crds::lbnode::ElectionFlags;
 use ipnet::IpNet;
 
 use crate::placement::health::{HealthCheck, SubnetHealth};
@@ -38,7 +39,7 @@ pub struct CandidateNode {
     /// The agent is starting, and this node knows no metadata for it yet.
     pub lacks_metadata: bool,
     /// DSR is unavailable on this candidate or on the local node.
-    pub lacks_forwarding: bool,
+    pub lacks_dsr: bool,
     /// This candidate or the local node has detected that DSR is failing.
     pub lacks_evidence: bool,
     /// The node's health in each of its subnets. Empty unless every agent ranks nodes by health.
@@ -88,6 +89,22 @@ pub(super) enum Verdict {
 }
 
 impl CandidateNode {
+    /// Builds the candidate for a node that publishes `flags`, as seen by a node that publishes `observer`. The caller
+    /// adds the subnets, health and membership state.
+    ///
+    /// DSR must work on both nodes. A missing routing daemon counts only if the observer has one, because otherwise
+    /// another program may advertise the routes.
+    pub fn from_flags(flags: ElectionFlags, observer: ElectionFlags) -> Self {
+        Self {
+            lacks_dsr: !(flags.reaches_pods && observer.reaches_pods),
+            lacks_evidence: flags.dsr_failed || observer.dsr_failed,
+            lacks_routes: flags.advertises_nothing || (flags.no_routing_daemon && !observer.no_routing_daemon),
+            has_no_daemon: flags.no_routing_daemon,
+            advertises_all: flags.advertises_all,
+            ..Self::default()
+        }
+    }
+
     /// The node's own address in a VIP's subnet. If several subnets contain the VIP, the narrowest one is used.
     ///
     /// If the node has two NICs in that subnet, its gossip address is preferred. The other NIC is a poor probe target:
@@ -237,7 +254,7 @@ impl CandidateNode {
         // Never use a VIP as the probe's source IP. The peer would cache this node's MAC address for the VIP, and keep
         // sending the VIP's traffic here after the VIP has moved.
         let addresses = kernel.addresses_on(link);
-        let mut fixed = addresses.filter(|own| !own.is_managed && !own.is_api_address);
+        let mut fixed = addresses.filter(|own| !own.is_managed && !own.is_control_plane_vip);
         let own = fixed.find(|own| own.subnet().is_some_and(|net| net.contains(&address)))?;
 
         Some(NeighborProbeParams {

@@ -32,6 +32,8 @@ pub(super) enum ConflictCheck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkAccess {
     Open,
+    /// The node may take the VIP, but must leave it to another load balancer for now.
+    AfterHandover,
     /// The node may keep the VIP if it already has it, but may not take it over.
     KeepOnly(UnannouncedReason),
     /// The node must not hold the VIP. It doesn't name another owner either, because its view of the other nodes is
@@ -50,6 +52,7 @@ pub(super) fn decide_placement(winner: Winner<'_>, access: LinkAccess, is_held: 
         (_, Winner::ThisNode(placed, Taken(mac))) => Placement::Conflict(placed, mac),
         (LinkAccess::KeepOnly(reason), Winner::ThisNode(..)) if !is_held => Placement::Unannounced(reason),
         (_, Winner::ThisNode(placed, Pending)) => Placement::PendingProbe(placed),
+        (LinkAccess::AfterHandover, Winner::ThisNode(placed, _)) => Placement::PendingHandover(placed),
         (_, Winner::ThisNode(placed, Free | Postponed)) => Placement::Local(placed),
     }
 }
@@ -74,6 +77,7 @@ mod tests {
         let this_node = |check| Winner::ThisNode(placed.clone(), check);
         let local = &Placement::Local(placed.clone());
         let pending = &Placement::PendingProbe(placed.clone());
+        let waiting = &Placement::PendingHandover(placed.clone());
         let conflict = &Placement::Conflict(placed.clone(), [2; 6]);
         let peer = &Placement::OtherNode("b".into());
         let [nobody, blocked, isolated] = &[NotSelected, BLOCKED, ISOLATED].map(Placement::Unannounced);
@@ -85,15 +89,16 @@ mod tests {
             (LinkAccess::KeepOnly(BLOCKED), false),
             (LinkAccess::Closed(ISOLATED), true),
             (LinkAccess::Closed(ISOLATED), false),
+            (LinkAccess::AfterHandover, false),
         ];
         #[rustfmt::skip]
         let rows = [
-            (this_node(Free),             [local,    local,    local,    blocked,  isolated, isolated]),
-            (this_node(Postponed),        [local,    local,    local,    blocked,  isolated, isolated]),
-            (this_node(Pending),          [pending,  pending,  pending,  blocked,  isolated, isolated]),
-            (this_node(Taken([2; 6])),    [conflict, conflict, conflict, conflict, isolated, isolated]),
-            (Winner::Peer("b"),           [peer,     peer,     peer,     peer,     isolated, isolated]),
-            (Winner::Nobody(NotSelected), [nobody,   nobody,   nobody,   nobody,   isolated, isolated]),
+            (this_node(Free),             [local,    local,    local,    blocked,  isolated, isolated, waiting]),
+            (this_node(Postponed),        [local,    local,    local,    blocked,  isolated, isolated, waiting]),
+            (this_node(Pending),          [pending,  pending,  pending,  blocked,  isolated, isolated, pending]),
+            (this_node(Taken([2; 6])),    [conflict, conflict, conflict, conflict, isolated, isolated, conflict]),
+            (Winner::Peer("b"),           [peer,     peer,     peer,     peer,     isolated, isolated, peer]),
+            (Winner::Nobody(NotSelected), [nobody,   nobody,   nobody,   nobody,   isolated, isolated, nobody]),
         ];
 
         for (winner, placements) in rows {

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use crds::Family;
+use crds::record::FOREIGN_OWNER;
 
 use super::candidate::Verdict;
 use super::decision::{ConflictCheck, LinkAccess, Winner, decide_placement};
@@ -88,6 +89,8 @@ pub(super) fn place_local(
         LinkAccess::KeepOnly(UnannouncedReason::Restricted(RestrictionEffect::KeepOnly, reason))
     } else if prefers_holder && (is_holder_unknown(input, vip) || is_holder_returning(input, shared, is_alive)) {
         LinkAccess::KeepOnly(UnannouncedReason::HolderUnknown)
+    } else if input.delays_handovers && is_with_other_balancer(input, shared) {
+        LinkAccess::AfterHandover
     } else {
         LinkAccess::Open
     };
@@ -96,6 +99,12 @@ pub(super) fn place_local(
     let is_released = prefers_holder && !input.holders.local.vips.contains(&vip);
     let is_held = !is_released && link.is_some_and(|link| subnets.has_address((link, vip)));
     decide_placement(winner, access, is_held)
+}
+
+/// Whether another load balancer has announced the VIP so far, and this node hasn't added it yet.
+fn is_with_other_balancer(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> bool {
+    let mut owners = shared.services.iter().map(|service| service.recorded_owner(shared.ip));
+    owners.any(|owner| owner == Some(FOREIGN_OWNER)) && input.network.vips.iter().all(|held| held.ip != shared.ip)
 }
 
 /// The election for one VIP, as this node sees it.

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use smol_str::SmolStr;
 
-use super::{ForwardingMode, GroupIndex, ManagedService, PlanInput, SharedVip};
+use super::{DsrMode, GroupIndex, ManagedService, PlanInput, SharedVip};
 
 /// Whether a Service's VIP prefers nodes that run the Service's Pods. With `directServerReturn: true`, the user has
 /// declared that DSR works, so the VIP doesn't need to follow the Pods.
 pub fn prefers_pod_node(groups: &GroupIndex, service: &ManagedService) -> bool {
-    service.is_traffic_local && ForwardingMode::for_service(groups, service) != ForwardingMode::Always
+    service.is_traffic_local && DsrMode::for_service(groups, service) != DsrMode::Always
 }
 
 /// Ranks nodes by the Pods that they run. It holds those of a VIP's Services that prefer a node with a Pod.

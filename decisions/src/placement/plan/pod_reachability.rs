@@ -7,10 +7,7 @@ use std::net::IpAddr;
 use crds::ServiceKey;
 use smol_str::SmolStr;
 
-use super::{
-    CandidateNode, ClusterForwardingState, ManagedService, Placement, PlanInput, SharedVip, VipPlan,
-    fits_forwarding_table,
-};
+use super::{CandidateNode, ClusterDsrState, ManagedService, Placement, PlanInput, SharedVip, VipPlan, fits_dsr_table};
 
 /// Why the node that announces a VIP can't reach any of a Service's Pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,8 +103,7 @@ fn find_reason(
         return Some(UnreachableReason::IneligibleNodes);
     }
 
-    let is_forwarded =
-        fits_forwarding_table(&vip.services) && vip.forwarding.forwards(vip.policy.forwarding_mode(service), service);
+    let is_forwarded = fits_dsr_table(&vip.services) && vip.forwarding.forwards(vip.policy.dsr_mode(service), service);
     (vip.services.len() > 1 && !is_forwarded).then_some(UnreachableReason::NoCommonNode)
 }
 
@@ -125,13 +121,11 @@ fn forwards_to(input: &PlanInput<'_>, vip: &SharedVip<'_>, service: &ManagedServ
     let mut both_ends = input.candidates.get(input.local_node).into_iter().chain(peer);
     let is_unable = |node: &CandidateNode| {
         let lacks_address = node.has_subnets() && node.address_in_subnet_of(vip.ip).is_none();
-        node.lacks_forwarding || node.lacks_evidence || lacks_address
+        node.lacks_dsr || node.lacks_evidence || lacks_address
     };
 
     // A node is missing from the candidates while its agent is being replaced, but its kernel still serves forwarded
     // packets. In that case, use the cluster-wide DSR state.
-    let state = peer.map_or(vip.forwarding, |_| ClusterForwardingState::Working);
-    state.forwards(vip.policy.forwarding_mode(service), service)
-        && !both_ends.any(is_unable)
-        && fits_forwarding_table(&vip.services)
+    let state = peer.map_or(vip.forwarding, |_| ClusterDsrState::Working);
+    state.forwards(vip.policy.dsr_mode(service), service) && !both_ends.any(is_unable) && fits_dsr_table(&vip.services)
 }

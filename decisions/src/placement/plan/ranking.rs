@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use smol_str::SmolStr;
 
 use super::pod_preference::PodPreference;
-use super::{CandidateNode, ManagedService, PlanInput, SharedVip, fits_forwarding_table};
+use super::{CandidateNode, ManagedService, PlanInput, SharedVip, fits_dsr_table};
 use crate::placement::election;
 
 /// Ranks the nodes that may announce a Service's local VIP, as the agents do. With `preempt: false`, the VIP's holder
@@ -53,13 +53,10 @@ fn ranked_candidates<'a: 's, 's>(
     let vip = shared.ip;
     // A Service's node affinity is ignored if it shares the VIP.
     let is_unshared = shared.services.len() == 1;
-    let fits_table = fits_forwarding_table(&shared.services);
+    let fits_table = fits_dsr_table(&shared.services);
     let wants_endpoint_node = |service: &ManagedService| {
         let needs_endpoints = service.is_traffic_local
-            && !(fits_table
-                && shared
-                    .forwarding
-                    .is_reliable(shared.policy.forwarding_mode(service), service));
+            && !(fits_table && shared.forwarding.is_reliable(shared.policy.dsr_mode(service), service));
         needs_endpoints || (service.prefers_endpoint_nodes && is_unshared)
     };
 

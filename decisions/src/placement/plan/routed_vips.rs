@@ -8,8 +8,7 @@ use crds::Family;
 use ipnet::IpNet;
 
 use super::{
-    CandidateNode, ClusterForwardingState, GroupIndex, ManagedService, Placement, PlanInput, ServiceIndex, SharedVip,
-    VipPlan,
+    CandidateNode, ClusterDsrState, GroupIndex, ManagedService, Placement, PlanInput, ServiceIndex, SharedVip, VipPlan,
 };
 
 /// Returns a predicate that tells whether a node should hold a routed VIP, based on the group's `nodeSelector` and the
@@ -34,7 +33,7 @@ pub(super) fn dropped_route(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> Op
             .endpoint_nodes
             .iter()
             .filter_map(|name| input.candidates.get(name.as_str()));
-        let is_forwarded = ClusterForwardingState::Working.forwards(shared.policy.forwarding_mode(service), service)
+        let is_forwarded = ClusterDsrState::Working.forwards(shared.policy.dsr_mode(service), service)
             && pod_nodes.any(|peer| can_forward(local, peer, shared.ip));
         service.is_served_only_elsewhere(input.local_node) && !is_forwarded
     };
@@ -46,7 +45,7 @@ pub(super) fn dropped_route(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> Op
 fn can_forward(local: &CandidateNode, peer: &CandidateNode, vip: IpAddr) -> bool {
     let family = Family::of(vip);
     let mut subnets = local.addresses.iter().filter(|net| Family::of(net.addr()) == family);
-    !peer.lacks_forwarding
+    !peer.lacks_dsr
         && !peer.lacks_evidence
         && subnets.any(|net| peer.addresses.iter().any(|address| net.contains(&address.addr())))
 }

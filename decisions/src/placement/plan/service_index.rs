@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crds::excess_ports::ExcessPorts;
 use crds::restrictions::Restrictions;
+use crds::source_ranges::{RangeOrigin, SourceRanges};
 use crds::{Announce, Family, Pool, ServiceKey};
 use kube::core::Selector;
 use smol_str::SmolStr;
@@ -58,8 +59,10 @@ pub struct ManagedService {
     pub excess_ports: ExcessPorts,
     /// `sessionAffinity: ClientIP`: a client's connections go to one endpoint.
     pub is_sticky: bool,
-    /// Whether `loadBalancerSourceRanges` limits which clients may connect.
+    /// Whether `loadBalancerSourceRanges` is set, so that kube-proxy must see each client.
     pub is_restricted: bool,
+    /// See [`SourceRanges::read`].
+    pub source_ranges: Option<Box<SourceRanges>>,
     /// See [`crds::source_ranges::closed_family`].
     pub closed_family: Option<Family>,
     /// Whether the `service.kubernetes.io/service-proxy-name` label hands the Service to a proxy other than kube-proxy.
@@ -102,6 +105,19 @@ impl ManagedService {
     /// Whether the Service's ports on a VIP refuse outside clients, because no source range is in the VIP's IP family.
     pub fn is_closed_on(&self, vip: IpAddr) -> bool {
         self.closed_family == Some(Family::of(vip))
+    }
+
+    /// Where the Service lists its source ranges, if it has any.
+    pub fn range_origin(&self) -> Option<RangeOrigin> {
+        let origin = self.source_ranges.as_ref().map(|ranges| ranges.origin);
+        origin.or(self.is_restricted.then_some(RangeOrigin::Field))
+    }
+
+    /// Whether the source ranges annotation keeps any client away from a VIP.
+    pub fn is_restricted_by_annotation(&self, vip: IpAddr) -> bool {
+        self.source_ranges.as_ref().is_some_and(|ranges| {
+            ranges.origin == RangeOrigin::Annotation && ranges.admitted_networks(Family::of(vip)).is_some()
+        })
     }
 
     /// The node that announces a VIP, according to the Service's status.

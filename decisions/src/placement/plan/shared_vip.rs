@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use smol_str::SmolStr;
 
-use super::{ClusterForwardingState, GroupIndex, ManagedService, ServiceIndex, VipPolicy};
+use super::{ClusterDsrState, GroupIndex, ManagedService, ServiceIndex, VipPolicy};
 
 /// A VIP and the Services that use it. The VIP is placed once for all of them.
 pub(super) struct SharedVip<'a> {
@@ -13,7 +13,7 @@ pub(super) struct SharedVip<'a> {
     pub(super) policy: VipPolicy<'a>,
     /// False for a free address, which is only placed to find out which node should probe it for conflicts.
     pub(super) is_assigned: bool,
-    pub(super) forwarding: ClusterForwardingState,
+    pub(super) forwarding: ClusterDsrState,
 }
 
 impl<'a> SharedVip<'a> {
@@ -21,7 +21,7 @@ impl<'a> SharedVip<'a> {
         groups: &'a GroupIndex,
         services: &'a ServiceIndex,
         ip: IpAddr,
-        forwarding: ClusterForwardingState,
+        forwarding: ClusterDsrState,
     ) -> Self {
         Self::for_services(groups, services.services_sharing(ip), ip, forwarding)
     }
@@ -30,7 +30,7 @@ impl<'a> SharedVip<'a> {
         groups: &'a GroupIndex,
         services: Vec<&'a ManagedService>,
         ip: IpAddr,
-        forwarding: ClusterForwardingState,
+        forwarding: ClusterDsrState,
     ) -> Self {
         Self {
             ip,
@@ -43,7 +43,7 @@ impl<'a> SharedVip<'a> {
 
     /// Builds a `SharedVip` for routing decisions, which don't depend on the other agents' state.
     pub(super) fn for_routing(groups: &'a GroupIndex, services: &'a ServiceIndex, ip: IpAddr) -> Self {
-        Self::new(groups, services, ip, ClusterForwardingState::Incomplete)
+        Self::new(groups, services, ip, ClusterDsrState::Incomplete)
     }
 
     /// Builds a `SharedVip` for a free address, as if `service` had it.
@@ -51,7 +51,7 @@ impl<'a> SharedVip<'a> {
         groups: &'a GroupIndex,
         service: &'a ManagedService,
         ip: IpAddr,
-        forwarding: ClusterForwardingState,
+        forwarding: ClusterDsrState,
     ) -> Self {
         Self {
             is_assigned: false,

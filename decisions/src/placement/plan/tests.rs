@@ -5,16 +5,13 @@ mod routed;
 use std::sync::Arc;
 
 use crds::ServiceKey;
+use crds::servicegroup::Group;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::DepartureAge::{JustNow, LongAgo, Recently};
 use super::interfaces::usable_interfaces;
-use crds::servicegroup::Group;
-
 use super::*;
-use crate::Uptime;
-use crate::endpoint_slice;
 use crate::fixtures::{parse_group, parse_groups};
 use crate::placement::api_cache::{ApiCache, WatchEvent};
 use crate::placement::eligibility::Restriction;
@@ -22,6 +19,7 @@ use crate::placement::kernel::{DefaultRoute, IPVS_INTERFACE, KernelAddress, Kern
 use crate::placement::node_identity::IdentityProgram;
 use crate::placement::peer_state::PeerState::{Agent, Node, Silent, Unheard, Unknown};
 use crate::placement::peer_state::ProbeTarget;
+use crate::{Uptime, endpoint_slice};
 
 const NODES: [&str; 3] = [
     "tiny-cilium-master-188-1.k8s.tcinternal",
@@ -48,6 +46,7 @@ fn kernel_snapshot() -> KernelSnapshot {
         link: 2,
         metric: 0,
         gateway: None,
+        is_advertised: false,
     };
 
     KernelSnapshot {
@@ -128,7 +127,7 @@ impl PlannedCluster {
     /// Turns DSR off on all nodes.
     fn without_forwarding(mut self) -> Self {
         for candidate in self.candidates.values_mut() {
-            candidate.lacks_forwarding = true;
+            candidate.lacks_dsr = true;
         }
         self
     }
@@ -170,6 +169,7 @@ impl PlannedCluster {
 
     fn input<'a>(&'a self, services: &'a ServiceIndex) -> PlanInput<'a> {
         PlanInput {
+            delays_handovers: false,
             local_node: self.node,
             services,
             groups: &self.groups,
@@ -198,6 +198,7 @@ fn describe(placement: &Placement) -> String {
             "routed {}/{} {}",
             placed.address.ip, placed.address.prefix_len, placed.interface
         ),
+        Placement::PendingHandover(placed) => format!("handover {} {}", placed.address.ip, placed.interface),
         Placement::PendingProbe(placed) => format!("pending {} {}", placed.address.ip, placed.interface),
         Placement::Conflict(placed, mac) => format!("conflict {} {} {}", placed.address.ip, placed.interface, mac[5]),
         Placement::OtherNode(node) => format!("other {node}"),
@@ -696,7 +697,7 @@ fn local_policy_needs_endpoint_unless_forwarded() {
         let mut cluster = pinned();
         let old = CandidateNode {
             addresses: ["10.31.188.99/16".parse().unwrap()].into(),
-            lacks_forwarding: true,
+            lacks_dsr: true,
             state,
             is_withdrawn,
             ..CandidateNode::default()
@@ -747,7 +748,7 @@ fn unreachable_pods_are_detected() {
     for (unable_node, expected) in [(NODES[0], &[UnreachableReason::IneligibleNodes][..]), (NODES[2], &[])] {
         let mut cluster = PlannedCluster::new();
         cluster.candidates.get_mut(NODES[0]).unwrap().is_withdrawn = true;
-        cluster.candidates.get_mut(unable_node).unwrap().lacks_forwarding = true;
+        cluster.candidates.get_mut(unable_node).unwrap().lacks_dsr = true;
         assert_eq!(unreachable(&cluster, &[NODES[0]]), expected);
     }
 
@@ -957,6 +958,7 @@ fn new_default_route_keeps_existing_subnets() {
         link,
         metric,
         gateway: None,
+        is_advertised: false,
     };
     let before = kernel_snapshot();
 
@@ -1574,7 +1576,7 @@ fn neighbor_probe_is_not_sent_from_api_address() {
     kernel.links[0].mac = Some([2, 0, 0, 0, 0, 11]);
     // The kernel lists the newest IPv6 address first.
     let api_address = KernelAddress {
-        is_api_address: true,
+        is_control_plane_vip: true,
         ..KernelAddress::new(2, "fd00::100".parse().unwrap(), 64)
     };
     kernel.addresses.insert(0, api_address);

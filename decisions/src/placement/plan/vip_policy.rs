@@ -7,7 +7,7 @@ use crds::{Announce, Family, Pool};
 use ipnet::IpNet;
 use kube::core::Selector;
 
-use super::{ForwardingMode, GroupIndex, ManagedService, NetmaskVotes, NodeRanking, ServiceIndex};
+use super::{DsrMode, GroupIndex, ManagedService, NetmaskVotes, NodeRanking, ServiceIndex};
 
 /// The settings that apply to one VIP, and so to all Services that share it.
 #[derive(Clone, Copy, Debug)]
@@ -135,9 +135,9 @@ impl<'a> VipPolicy<'a> {
     }
 
     /// The DSR mode for one of the VIP's Services. Unlike the other settings, it is the same for all of a Service's
-    /// VIPs: see [`ForwardingMode::for_service`].
-    pub fn forwarding_mode(&self, service: &ManagedService) -> ForwardingMode {
-        ForwardingMode::for_service(self.groups, service)
+    /// VIPs: see [`DsrMode::for_service`].
+    pub fn dsr_mode(&self, service: &ManagedService) -> DsrMode {
+        DsrMode::for_service(self.groups, service)
     }
 }
 

@@ -6,10 +6,10 @@ use crds::traffic::{PortTraffic, TrafficCounts};
 use crds::{Family, ServiceKey};
 use serde::Serialize;
 
-use crate::cluster_view::ClusterView;
-use crate::cluster_view::traffic::{NodeTraffic, TrafficRates};
-use crate::render::{TextTable, format_bit_rate, or_dash, short_node_names};
-use crate::verdict::count_failures;
+use crate::output::render::{TextTable, format_bit_rate, or_dash, short_node_names};
+use crate::view::ClusterView;
+use crate::view::traffic::{NodeTraffic, TrafficRates};
+use crate::view::verdict::count_failures;
 
 const MAX_ROWS: usize = 12;
 

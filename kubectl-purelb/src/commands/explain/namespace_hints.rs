@@ -6,23 +6,25 @@
 
 use std::collections::BTreeSet;
 
+use crds::ServiceKey;
 use crds::event::{ALLOCATOR, LBNODEAGENT, Reason};
+use crds::record::ServiceRecord;
 use crds::service::ingress;
-use crds::{ServiceKey, record};
-use decisions::allocation::lint::lint_annotations;
+use crds::source_ranges::SourceRanges;
+use decisions::allocation::report::lint::lint_annotations;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Container, Pod, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 
-use crate::cluster_snapshot::without_group_references;
-use crate::cluster_view::ClusterView;
+use crate::cluster::network_policies::PolicyNamespace;
+use crate::cluster::snapshot::without_group_references;
 use crate::commands::events::last_observed;
-use crate::logs::contains_term;
-use crate::network_policies::PolicyNamespace;
-use crate::render::join_first;
-use crate::verdict::Health;
+use crate::output::render::join_first;
+use crate::output::search::contains_term;
+use crate::view::ClusterView;
+use crate::view::verdict::Health;
 
 const MAX_LISTED_ITEMS: usize = 4;
 
@@ -56,6 +58,7 @@ pub(super) fn collect_hints(view: &ClusterView<'_>, key: &ServiceKey, service: &
         hints.extend(namespaces.find_map(|namespace| check_policies(namespace, spec, pods)));
         hints.extend(check_source_ranges(spec));
     }
+    hints.extend(check_annotated_ranges(service));
     hints.sort_by_key(|hint| std::cmp::Reverse(hint.health));
     hints
 }
@@ -118,9 +121,9 @@ fn still_applies(warning: &Event, reason: Reason, later_reasons: &BTreeSet<Reaso
             names_vip && !is_followed_by(Reason::AnnouncingLocal)
         }
         // No event marks a recovery that happens while no allocator is running.
-        Reason::NotAdvertised if is_from_allocator => {
-            record::condition(service, record::ANNOUNCED).is_none_or(|condition| condition.reason != "Announced")
-        }
+        Reason::NotAdvertised if is_from_allocator => ServiceRecord::read(service)
+            .announced()
+            .is_none_or(|condition| condition.reason != "Announced"),
         Reason::NotAdvertised => !is_followed_by(Reason::Advertised),
         _ => !is_followed_by(Reason::AddressAssigned),
     }
@@ -189,13 +192,29 @@ fn check_policies(namespace: &PolicyNamespace, spec: &ServiceSpec, pods: &[Pod])
     hints.into_iter().min_by_key(|hint| std::cmp::Reverse(hint.health))
 }
 
+const CHECK_CLIENT_ADDRESS: &str =
+    "If a client times out, check that its address, after any NAT, is in one of these ranges";
+
 fn check_source_ranges(spec: &ServiceSpec) -> Option<Hint> {
     let ranges = spec.load_balancer_source_ranges.as_deref()?;
     let is_open = ranges.iter().all(|range| range.trim().ends_with("/0"));
     (!is_open).then(|| Hint {
         health: Health::Unknown,
         observed: format!("loadBalancerSourceRanges admits only {}", list(ranges)),
-        next_step: "If a client times out, check that its address, after any NAT, is in one of these ranges".to_owned(),
+        next_step: CHECK_CLIENT_ADDRESS.to_owned(),
+    })
+}
+
+fn check_annotated_ranges(service: &Service) -> Option<Hint> {
+    let ranges = SourceRanges::from_annotation(service)?;
+    let is_open = !ranges.networks.is_empty() && ranges.networks.iter().all(|network| network.prefix_len() == 0);
+    (!is_open).then(|| Hint {
+        health: Health::Unknown,
+        observed: format!(
+            "the source ranges annotation asks for only {}",
+            ranges.describe_clients()
+        ),
+        next_step: CHECK_CLIENT_ADDRESS.to_owned(),
     })
 }
 

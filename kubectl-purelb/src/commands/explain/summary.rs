@@ -1,16 +1,17 @@
 //! The first lines of `explain`: the symptom, its cause or the next step, and the worst other finding.
 
+use crds::record::ServiceRecord;
 use crds::service::ingress;
-use crds::{ServiceKey, annotations, record};
-use decisions::allocation::ingress_ownership::IngressOwnership;
+use crds::{ServiceKey, annotations};
+use decisions::allocation::service_status::ingress_ownership::IngressOwnership;
 use k8s_openapi::api::core::v1::Service;
 
 use super::namespace_hints::collect_hints;
-use crate::cluster_view::{AnnouncementState, ClusterView, PendingReason, ServiceView, Symptom};
+use crate::cluster::subject::Subject;
 use crate::finding::{self, CodeProperty, Diagnosis, Finding, Scope, Severity};
-use crate::render::{join_all, join_first, text_if};
-use crate::subject::Subject;
-use crate::verdict::{Health, Verdict};
+use crate::output::render::{join_all, join_first, text_if};
+use crate::view::verdict::{Health, Verdict};
+use crate::view::{AnnouncementState, ClusterView, PendingReason, ServiceView, Symptom};
 
 /// The first lines of `explain`'s output. They don't end with a full stop.
 #[derive(Debug)]
@@ -199,7 +200,8 @@ pub(super) fn summarize_conditions(view: &ClusterView<'_>, key: &ServiceKey, ser
     let ips = join_first(ingress(service), 4, ", ");
     let state = format!("{key} has {}", if ips.is_empty() { "no address" } else { &ips });
     let ask = format!("ask an administrator to run kubectl purelb explain {key}");
-    let conditions = [record::ALLOCATED, record::ANNOUNCED].map(|type_| record::condition(service, type_));
+    let record = ServiceRecord::read(service);
+    let conditions = [record.allocated(), record.announced()];
     let mut failed = conditions.iter().flatten().filter(|it| it.status == "False");
     let error = failed.find(|it| it.reason != "Incomplete").map(|it| it.message.clone());
     let is_healthy = error.is_none();

@@ -8,8 +8,8 @@
 use super::Check::*;
 use super::CodeEntry;
 use super::CodeProperty::*;
-use crate::cluster_view::Symptom::*;
 use crate::finding::severity::Severity;
+use crate::view::Symptom::*;
 
 macro_rules! codes {
     ($($name:ident $severity:ident [$($symptom:ident),*] $title:literal $([$($property:expr),*])?
@@ -53,7 +53,7 @@ codes! {
         [Fails(Allocator)]
         "The allocators elect a leader with the `purelb-allocator` Lease. The Lease has no holder, or is no longer \
          being renewed. Existing Services keep their addresses, but no addresses are assigned or released."
-        "`kubectl get pods -n purelb -l component=allocator` and `kubectl get lease -n purelb purelb-allocator -o yaml`"
+        "`kubectl get pods -n purelb -l component=allocator` and `kubectl get lease -n purelb purelb-allocator`"
         "Check the allocator Pods' logs and events. If there are no Pods, check the `allocator` Deployment.";
     PLB103 Error [NoAddress, NotAnnounced] "a load balancer Pod does not start"
         [NeedsSubject, Fails(Agents)]
@@ -130,8 +130,7 @@ codes! {
         "`kubectl get service -n NAMESPACE NAME`"
         "If it shouldn't be reachable from outside the cluster, change its type to `ClusterIP` first.";
     PLB116 Warning [] "a group's routes will become host routes"
-        "Without `aggregation`, PureLB and Bellwether 0.11 advertise a routed pool's whole subnet, and later releases \
-         advertise each VIP."
+        "Without `aggregation`, PureLB advertises a routed pool's whole subnet, and Bellwether advertises each VIP."
         "`kubectl purelb bgp routes`"
         "To keep the subnet's route, set `aggregation: default`. To accept host routes, set `/32` or `/128`.";
     PLB118 Warning [] "a Service's source ranges leave out an IP family"
@@ -162,6 +161,10 @@ codes! {
         "It differs from the clock of the API server that the node uses, so events have wrong times."
         "`timedatectl` on the node and on the control plane nodes"
         "Enable NTP.";
+    PLB124 Warning [] "a Service's source ranges annotation will be enforced"
+        "kube-proxy ignores it, but Bellwether [drops other clients](services.md#allow-only-some-clients)."
+        "`kubectl get service -n NAMESPACE NAME -o yaml`"
+        "Check that it lists all clients, or remove it.";
 
     // Nodes and their agents.
     PLB201 Error [NotAnnounced, NoReply, RepliesLost, Answered] "agents do not receive gossip from each other"
@@ -436,8 +439,8 @@ codes! {
     PLB410 Error [NoAddress, NoPackets] "the ServiceGroup does not exist"
         "The Service names a group that does not exist, or names none and there is no `default` group."
         "`kubectl purelb pools`"
-        "The message lists the groups that exist. Correct the annotation `purelb.io/service-group`, or create the \
-         group.";
+        "The message lists the groups that exist. Correct the annotation `purelb.io/service-group` or the \
+         namespace's labels, or create the group.";
     PLB411 Error [NoAddress, NoPackets] "the Service has no usable ServiceGroup"
         "Its group is invalid, is disabled or waits for an IPv6 prefix. Or no group is open to the Service, or the \
          allocator can't read its namespace's labels."
@@ -628,19 +631,24 @@ codes! {
         "`kubectl get networkpolicies.networking.k8s.io -n NAMESPACE`"
         "Unset `directServerReturn`, or allow the clients as well as the node and Pod networks.";
     PLB453 Note [NoPackets] "a VIP refuses outside clients"
-        "The Service has `loadBalancerSourceRanges`, but none in the VIP's IP family."
+        "The Service has source ranges, but none in the VIP's IP family."
         "`kubectl get service -n NAMESPACE NAME -o yaml`"
         "To admit clients, [add their ranges](services.md#allow-only-some-clients).";
     PLB454 Warning [] "source ranges may leave a VIP open"
         [Latent]
-        "The Service has `loadBalancerSourceRanges`, but none in the VIP's IP family, and not every node is known to \
+        "The Service has source ranges, but none in the VIP's IP family, and not every node is known to \
          refuse outside clients there."
-        "`kubectl get lbnodes -n purelb -o yaml` shows `enforcesSourceRanges`."
+        "`kubectl get lbnodes -n purelb -o custom-columns=NODE:.metadata.name,ENFORCES:.status.enforcesSourceRanges`."
         "[Add a range](services.md#allow-only-some-clients) in that family.";
     PLB455 Warning [] "a Service exceeds a limit"
-        "Part of its labels, ports or addresses is ignored."
+        "Part of its labels, ports, ranges or addresses is ignored."
         "`kubectl describe service SERVICE`"
         "Stay within the [limits](limits.md).";
+    PLB456 Warning [] "a Gateway's Service is in its controller's namespace"
+        [Latent]
+        "The team's groups, limits and alerts don't apply to it."
+        "`kubectl get services -n envoy-gateway-system`"
+        "Use Envoy Gateway's [`GatewayNamespace` mode](gateways.md#give-teams-their-own-pools-limits-and-alerts).";
 
     // The files that `check -f` reads.
     PLB501 Error [] "the API server would reject an object"

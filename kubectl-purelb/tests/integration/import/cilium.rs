@@ -61,12 +61,17 @@ fn cilium_pools_become_groups() {
                 "{disabled: true, cidrs: [{cidr: 10.0.3.0/29}]}",
             ) + &l2_policy("{externalIPs: true, loadBalancerIPs: true, serviceSelector: {matchLabels: {a: b}}}"),
             vec![
-                "a local: 10.0.1.0/29 in 10.0.0.0/16 for shop in place 1",
+                "a local: 10.0.1.0/29 in 10.0.0.0/16 for shop alone in place 1",
                 concat!(
-                    "b local: 10.0.2.0/29 in 10.0.0.0/16 with ",
+                    "b local: 10.0.2.0/29 in 10.0.0.0/16 for ",
+                    r#"{"matchExpressions":[{"key":"kubernetes.io/metadata.name","operator":"Exists"}]} with "#,
                     r#"{"matchExpressions":[{"key":"color","operator":"In","values":["red"]}]} in place 2"#
                 ),
-                "c local: 10.0.3.0/29 in 10.0.0.0/16, disabled",
+                concat!(
+                    "c local: 10.0.3.0/29 in 10.0.0.0/16 for ",
+                    r#"{"matchExpressions":[{"key":"kubernetes.io/metadata.name","operator":"Exists"}]} with "#,
+                    r#"{"matchLabels":{"purelb.io/only-on-request":"true"}}, disabled"#
+                ),
             ],
             vec![
                 ("IPPool a", "enforceNamespaces"),

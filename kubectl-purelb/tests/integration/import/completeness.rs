@@ -1,8 +1,8 @@
 //! No setting is lost without a remark.
 
-use kubectl_purelb::commands::import::build_report;
-use kubectl_purelb::import::{ImportResult, import_objects};
-use kubectl_purelb::schema::{KindSchema, SchemaViolations};
+use kubectl_purelb::input::schema::{KindSchema, SchemaViolations};
+use kubectl_purelb::migrate::import::{ImportResult, import_objects};
+use kubectl_purelb::migrate::import_report::build_report;
 use serde_json::{Value, json};
 
 use super::fixtures::{bgp_spec, config_map, custom_resource, default_options, has_remark, import_text, parse_objects};
@@ -73,10 +73,15 @@ fn full_configurations() -> Vec<Vec<Value>> {
         custom_resource("IPAddressPool", "b", "{addresses: [10.0.2.0/28]}"),
         custom_resource("IPAddressPool", "c", "{addresses: [10.0.3.0/28], autoAssign: false}"),
         custom_resource(
+            "IPAddressPool",
+            "d",
+            "{addresses: [10.0.4.0/23], serviceAllocation: {namespaces: [x]}}",
+        ),
+        custom_resource(
             "L2Advertisement",
             "l2",
             &format!(
-                "{{ipAddressPools: [b], interfaces: [eth1], nodeSelectors: [{selector}], \
+                "{{ipAddressPools: [b, d], interfaces: [eth1], nodeSelectors: [{selector}], \
                  preferredNodeSelectors: [{{weight: 5, preference: {selector}}}]}}"
             ),
         ),

@@ -1,6 +1,6 @@
 //! Pools that were announced on layer 2 and by BGP.
 
-use kubectl_purelb::import::{ImportOptions, ImportResult, import_objects};
+use kubectl_purelb::migrate::import::{ImportOptions, ImportResult, import_objects};
 use serde_json::json;
 
 use super::fixtures::{

@@ -1,7 +1,7 @@
 //! Objects of other load balancers, and assertions about their conversion.
 
-use kubectl_purelb::commands::import::build_report;
-use kubectl_purelb::import::{ImportOptions, ImportResult, import_files, import_objects};
+use kubectl_purelb::migrate::import::{ImportOptions, ImportResult, import_files, import_objects};
+use kubectl_purelb::migrate::import_report::build_report;
 use serde_json::{Value, json};
 
 use crate::fixtures::parse_input;

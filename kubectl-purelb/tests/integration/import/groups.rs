@@ -1,9 +1,9 @@
 //! The groups of an import, for all load balancers, and its output.
 
-use kubectl_purelb::commands::import::{build_report, diff_with_cluster};
-use kubectl_purelb::import::{ImportOptions, import_objects};
-use kubectl_purelb::manifest_check::CheckedManifests;
-use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
+use kubectl_purelb::migrate::import::{ImportOptions, import_objects};
+use kubectl_purelb::migrate::import_report::{build_report, diff_with_cluster};
+use kubectl_purelb::output::render::{OutputFormat, Report, TextStyle, render_as};
 use serde_json::{Value, json};
 
 use super::fixtures::{
@@ -36,7 +36,7 @@ fn group_names_stay_unique_across_balancers() {
     );
 
     let kube_vip_only = ImportOptions {
-        balancers: vec![kubectl_purelb::import::SourceBalancer::KubeVip],
+        balancers: vec![kubectl_purelb::migrate::import::SourceBalancer::KubeVip],
         ..default_options()
     };
     assert_eq!(
@@ -227,16 +227,19 @@ fn real_world_manifests_keep_their_meaning() {
             "only some Services of a namespace get addresses",
             POOL_FOR_LABELED_SERVICES,
             vec![concat!(
-                "edge local: 203.0.113.8-203.0.113.15 in 203.0.113.0/24 for shop with ",
+                "edge local: 203.0.113.8-203.0.113.15 in 203.0.113.0/24 for shop alone with ",
                 r#"{"matchLabels":{"exposure":"public"}}"#
             )],
-            vec![("edge", "only the namespaces that it lists")],
+            vec![("edge", "any Service in its namespaces")],
         ),
         (
             "a pool of a namespace is given out on request",
             POOL_WITHOUT_AUTO_ASSIGN,
-            vec!["bank local: 10.44.0.0/28 in 10.44.0.0/24"],
-            vec![("bank", "only some Services of namespace billing")],
+            vec![concat!(
+                "bank local: 10.44.0.0/28 in 10.44.0.0/24 for billing alone with ",
+                r#"{"matchLabels":{"purelb.io/only-on-request":"true"}}"#
+            )],
+            vec![("bank", "closed to other namespaces")],
         ),
         (
             "the old configuration has the name of Helm's release",

@@ -1,7 +1,7 @@
 //! Conversion of MetalLB's objects.
 
-use kubectl_purelb::commands::import::build_report;
-use kubectl_purelb::render::{OutputFormat, TextStyle, render_as};
+use kubectl_purelb::migrate::import_report::build_report;
+use kubectl_purelb::output::render::{OutputFormat, TextStyle, render_as};
 use serde_json::{Value, json};
 
 use super::fixtures::{
@@ -149,8 +149,8 @@ fn metallb_allocation_rules_are_kept() {
                 "{addresses: [10.0.2.1-10.0.2.9], serviceAllocation: {priority: 9, namespaces: [shop]}}",
             ) + &l2_on_eth0(),
             vec![
-                "a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 for shop, web in place 1",
-                "b local: 10.0.2.1-10.0.2.9 in 10.0.0.0/16 for shop in place 2",
+                "a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 for shop, web alone in place 1",
+                "b local: 10.0.2.1-10.0.2.9 in 10.0.0.0/16 for shop alone in place 2",
             ],
             vec![("metallb-system/a", "enforceNamespaces")],
         ),
@@ -162,7 +162,7 @@ fn metallb_allocation_rules_are_kept() {
                  namespaceSelectors: [{matchLabels: {x: z}}]}}",
             ) + &l2_on_eth0(),
             vec![
-                r#"a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 for {"matchLabels":{"x":"z"}} with {"matchLabels":{"app":"x"}}"#,
+                r#"a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 for {"matchLabels":{"x":"z"}} alone with {"matchLabels":{"app":"x"}}"#,
             ],
             vec![("a", "enforceNamespaces")],
         ),
@@ -185,10 +185,11 @@ fn metallb_namespace_selectors_become_one_selector() {
         let spec = format!("{{addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {allocation}, {fields}}}");
         metallb_pool("a", &spec) + &l2_on_eth0()
     };
-    let plain = "a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16";
+    let first = r#"a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 for web for {"matchLabels":{"team":"a"}} alone"#;
+    let on_request = format!(r#"{first} with {{"matchLabels":{{"purelb.io/only-on-request":"true"}}}}"#);
     let merged = concat!(
         "a local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16 for web for ",
-        r#"{"matchExpressions":[{"key":"team","operator":"In","values":["a","b"]}]}"#
+        r#"{"matchExpressions":[{"key":"team","operator":"In","values":["a","b"]}]} alone"#
     );
 
     assert_groups([
@@ -201,7 +202,7 @@ fn metallb_namespace_selectors_become_one_selector() {
         (
             "different labels",
             pool("{matchLabels: {team: a}}, {matchLabels: {tier: b}}", ""),
-            vec![plain],
+            vec![first],
             vec![("a", "cannot be converted to a single namespaceSelector")],
         ),
         (
@@ -213,8 +214,8 @@ fn metallb_namespace_selectors_become_one_selector() {
         (
             "only on request",
             pool("{matchLabels: {team: a}}", "autoAssign: false"),
-            vec![plain],
-            vec![("a", "set namespaceSelector")],
+            vec![&on_request],
+            vec![("a", "only on request")],
         ),
     ]);
 }

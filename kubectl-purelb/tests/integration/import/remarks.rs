@@ -1,11 +1,12 @@
 //! Which remarks are warnings.
 
+use serde_json::json;
+
 use super::fixtures::{
     LEGACY_BGP_PEER, LOCAL_LAN, bgp_spec, cilium_bgp, config_map, custom_resource, describe_groups, has_remark,
     has_warning, import_as_files, import_text, kube_vip_daemonset, lan_pool, metallb_object, metallb_peer,
     metallb_pool,
 };
-use serde_json::json;
 
 #[test]
 fn only_remarks_that_need_action_are_warnings_and_come_first() {
@@ -24,7 +25,7 @@ fn only_remarks_that_need_action_are_warnings_and_come_first() {
             metallb_pool("b", "{addresses: [10.9.0.0/24]}"),
             Some("none of the nodes' subnets"),
         ),
-        (restricted("{namespaces: [shop]}"), Some("any Service")),
+        (restricted("{namespaces: [shop]}"), None),
         (
             restricted("{serviceSelectors: [{matchLabels: {a: b}}]}"),
             Some("any Service"),

@@ -1,6 +1,6 @@
 //! Services get only the annotations that the allocator can't do without, and pools keep the names that Services use.
 
-use kubectl_purelb::commands::import::build_report;
+use kubectl_purelb::migrate::import_report::build_report;
 use serde_json::{Value, json};
 
 use super::fixtures::{

@@ -1,6 +1,6 @@
 //! The annotations that Services get if the allocator ignores other load balancers' annotations.
 
-use kubectl_purelb::import::{ImportOptions, import_objects};
+use kubectl_purelb::migrate::import::{ImportOptions, import_objects};
 use serde_json::{Value, json};
 
 use super::fixtures::{

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::migration_plan::{MigrationReport, plan_migration};
-use kubectl_purelb::foreign_balancers::identify_balancer;
+use kubectl_purelb::cluster::foreign_balancers::identify_balancer;
+use kubectl_purelb::migrate::plan::{MigrationReport, plan_migration};
+use kubectl_purelb::view::ClusterView;
 
 use super::fixtures::{
     assert_remark, cilium_bgp, import_as_files, kube_vip_daemonset, metallb_object, metallb_pool, service_manifest,

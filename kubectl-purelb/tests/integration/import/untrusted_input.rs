@@ -1,8 +1,8 @@
 //! Input that is hostile, secret or unreadable.
 
-use kubectl_purelb::commands::import::{build_report, diff_with_cluster};
-use kubectl_purelb::import::import_objects;
-use kubectl_purelb::render::{OutputFormat, TextStyle, render_as};
+use kubectl_purelb::migrate::import::import_objects;
+use kubectl_purelb::migrate::import_report::{build_report, diff_with_cluster};
+use kubectl_purelb::output::render::{OutputFormat, TextStyle, render_as};
 use serde_json::{Value, json};
 
 use super::fixtures::{

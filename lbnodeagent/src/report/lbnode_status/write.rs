@@ -5,17 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::lbnode::{FIELD_MANAGER, LBNode, LBNodeStatus, RENEW_SECONDS};
-use daemon::{ApiError, Backoff, remove_undeclared_field, send_request};
+use daemon::{ApiError, Backoff, StateKey, remove_undeclared_field, send_request};
 use decisions::Uptime;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::Request;
 use kube::{Client, Resource};
+use liveness::job_timer::JobTimer;
 use serde::de::IgnoredAny;
 use serde_json::json;
-
-use crate::job_timer::JobTimer;
 
 /// How long a write is delayed after a change, so that further changes can be batched with it.
 const BATCH_DELAY: Duration = Duration::from_millis(150);
@@ -84,12 +83,13 @@ pub async fn write_status(
     node: &str,
     mut node_uid: Option<&str>,
     status: &LBNodeStatus,
-    state_key: Option<String>,
+    state_key: &StateKey,
 ) -> Result<(), ApiError> {
     let requests = Request::new(LBNode::url_path(&(), Some(namespace)));
+    let now = Timestamp::now();
     let status = LBNodeStatus {
-        renewed: Some(Time(Timestamp::now())),
-        state_key,
+        renewed: Some(Time(now)),
+        state_key: state_key.generate(now).ok(),
         ..status.clone()
     };
     let kind = LBNode::kind(&());
@@ -100,6 +100,9 @@ pub async fn write_status(
         let params = PatchParams::apply(FIELD_MANAGER).force();
         let request = requests.patch_subresource("status", node, &params, &Patch::Apply(&patch));
         let Err(error) = send_request::<IgnoredAny>(client, request).await else {
+            if let Some(key) = &status.state_key {
+                state_key.accept(key);
+            }
             return Ok(());
         };
 
@@ -135,12 +138,13 @@ async fn create_lbnode(client: &Client, requests: &Request, node: &str, node_uid
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::Mutex;
 
     use http::{Method, Request, Response, StatusCode};
     use kube::client::Body;
     use serde_json::Value;
+
+    use super::*;
 
     /// A mock API server that may or may not have the LBNode, and that records all requests.
     #[derive(Default)]
@@ -189,7 +193,9 @@ mod tests {
     async fn missing_lbnode_is_created() {
         let (server, client) = mock_server();
         let status = LBNodeStatus::default();
-        let write = || write_status(&client, "purelb", "a", Some("1"), &status, None);
+        let state_key = StateKey::from_gossip_key("0123456789abcdef", Timestamp::UNIX_EPOCH).unwrap();
+        let first_key = state_key.get();
+        let write = || write_status(&client, "purelb", "a", Some("1"), &status, &state_key);
 
         write().await.unwrap();
         let requests = server.lock().unwrap().requests.clone();
@@ -209,6 +215,8 @@ mod tests {
         );
         assert_eq!(requests[1].2["metadata"]["ownerReferences"][0]["uid"], "1");
         assert!(requests[2].2["status"]["renewed"].is_string());
+        assert_eq!(requests[2].2["status"]["stateKey"], json!(state_key.get()));
+        assert_ne!(state_key.get(), first_key);
 
         // An administrator deletes the LBNode.
         server.lock().unwrap().has_object = false;

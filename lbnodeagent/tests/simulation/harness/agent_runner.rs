@@ -6,25 +6,25 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::event::Reason;
+use dataplane::dsr::DsrCheckResult;
+use dataplane::dsr::counters::{CounterValues, FlowCounter};
+use dataplane::dsr::health::ProbeFault;
+use dataplane::owned_table::TableFingerprint;
+use dataplane::table_change::TableChange;
+use dataplane::table_writer::WriteOutcome;
 use decisions::Uptime;
 use futures::FutureExt;
 use lbnodeagent::agent::{Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView};
-use lbnodeagent::dataplane::forwarding::ForwardingCheckResult;
-use lbnodeagent::dataplane::forwarding::counters::{CounterValues, FlowCounter};
-use lbnodeagent::dataplane::forwarding::health::ProbeFault;
-use lbnodeagent::dataplane::owned_table::TableFingerprint;
-use lbnodeagent::dataplane::table_change::TableChange;
-use lbnodeagent::dataplane::table_writer::WriteOutcome;
-use lbnodeagent::liveness::detector::FailureDetector;
-use lbnodeagent::liveness::health::round::{HealthReadings, HealthRound};
-use lbnodeagent::liveness::members::{LiveMembers, NodeMeta};
 use lbnodeagent::report::metrics::AgentMetrics;
-use lbnodeagent::vips::conflict_probe::AnsweringHost;
-use lbnodeagent::vips::kernel::{
+use linux::conflict_probe::AnsweringHost;
+use linux::kernel::{
     AddAddressOutcome, AddressChange, AddressChangeResult, DummyKind, DummyLink, KernelAddress, KernelError,
     KernelSnapshot,
 };
-use lbnodeagent::vips::reannounce::AnnouncedVips;
+use linux::reannounce::AnnouncedVips;
+use liveness::detector::FailureDetector;
+use liveness::gossip::{LiveMembers, NodeMeta};
+use liveness::health::round::{HealthReadings, HealthRound};
 
 use super::event::SimEvent;
 use super::inbound::InboundTraffic;
@@ -61,10 +61,10 @@ impl Simulation {
             // The default would slow down the scenarios without kube-proxy.
             takeover_delay: (self.options.scenario != Scenario::LateProxy).then_some(topology.takeover_delay),
             arp_burst_rate: topology.arp_burst_rate,
-            forward_connections: true,
+            is_dsr_enabled: true,
             reset_after_seconds: Some(0),
             proxy_port: None,
-            reply_routing: lbnodeagent::dataplane::reply_routing::RoutingSettings::DEFAULT,
+            return_routing: dataplane::return_routing::RoutingSettings::DEFAULT,
         };
 
         sim_node.process = Some(AgentProcess {
@@ -397,6 +397,7 @@ impl Simulation {
                     self.rules.reported_conflicts.insert(node, status.conflicts.len());
                 }
                 self.dead_nodes.extend(status.dead_nodes.iter().cloned());
+                self.lbnode_writes.push((node, status));
                 let wait = self.rng.between(10 * MS, 150 * MS);
                 self.schedule(wait, SimEvent::ReportArrives(node));
                 JobResult::LbNode(Ok(()))
@@ -411,15 +412,16 @@ impl Simulation {
                 let counters = CounterValues::from_iter([(FlowCounter::BeforeFirewall, self.event_count)]);
                 let is_cut_off = self.nodes[node].is_disconnected;
                 let result = if is_cut_off { Err(ProbeFault::Dropped) } else { Ok(()) };
-                let check = probes.map(|probes| ForwardingCheckResult {
+                let check = probes.map(|probes| DsrCheckResult {
                     counters: [Family::V4, Family::V6].map(|family| (family, counters.clone())).into(),
                     probes: probes.into_iter().map(|probe| (probe, result)).collect(),
-                    ..ForwardingCheckResult::default()
+                    ..DsrCheckResult::default()
                 });
                 JobResult::TablesChecked {
                     mismatches: Vec::new(),
                     forwarding: check,
                     has_proxy_rules: Some(self.nodes[node].has_proxy_rules),
+                    has_host_ports: Some(false),
                 }
             }
             Job::CheckArp(..) => JobResult::LinksIgnoringArp([].into()),
@@ -499,6 +501,13 @@ impl SimHost<'_> {
     }
 }
 
+fn refusal(operation: &str) -> KernelError {
+    KernelError::Refused {
+        operation: operation.into(),
+        reason: std::io::ErrorKind::PermissionDenied.into(),
+    }
+}
+
 impl HostOperations for SimHost<'_> {
     fn now(&self) -> Now {
         agent_time(self.sim.now, self.started)
@@ -513,6 +522,9 @@ impl HostOperations for SimHost<'_> {
         // Only a failover precedes the first snapshot, and it does not notify the members.
         self.enter_phase(if self.has_snapshot { 0 } else { 3 });
         (self.phase, self.has_snapshot) = (0, true);
+        if self.sim.nodes[self.node].refuses_snapshots {
+            return Err(refusal("list routes"));
+        }
         Ok(self.sim.nodes[self.node].snapshot(self.node, self.sim.now))
     }
 
@@ -528,6 +540,9 @@ impl HostOperations for SimHost<'_> {
 
     fn ensure_dummy(&mut self, _: &str) -> Result<DummyLink, KernelError> {
         self.enter_phase(0);
+        if self.sim.nodes[self.node].refuses_dummy {
+            return Err(refusal("create dummy link kube-lb0"));
+        }
         let is_new = !std::mem::replace(&mut self.sim.nodes[self.node].has_dummy, true);
         Ok(DummyLink {
             index: DUMMY_LINK,
@@ -537,7 +552,7 @@ impl HostOperations for SimHost<'_> {
     }
 
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome {
-        let TableChange::Flows(update) = change else {
+        let TableChange::Dsr(update) = change else {
             return WriteOutcome::Written(None);
         };
         if update.added.values().any(|vip| vip.previous_owner.is_some()) {
@@ -560,7 +575,10 @@ impl HostOperations for SimHost<'_> {
             return Vec::new();
         }
 
-        self.enter_phase(2);
+        // A batch of renewals follows the step's announcements, so that it can't delay them.
+        if changes.is_empty() || !changes.iter().all(|change| matches!(change, AddressChange::Refresh(_))) {
+            self.enter_phase(2);
+        }
         let sim = &mut *self.sim;
         if !changes.is_empty() {
             sim.address_changes.push((sim.now, changes.len()));

@@ -2,7 +2,7 @@
 
 use crds::record::{Announced, Announcer, Granted};
 use crds::{Announce, Family};
-use decisions::allocation::node_reports::AnnouncementReports;
+use decisions::allocation::nodes::reports::AnnouncementReports;
 use decisions::placement::api_cache::WatchEvent;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;

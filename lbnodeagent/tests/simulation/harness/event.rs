@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use lbnodeagent::liveness::detector::IncomingProbe;
+use liveness::detector::IncomingProbe;
 
 use super::scenario::Illness;
 use super::topology::Cut;

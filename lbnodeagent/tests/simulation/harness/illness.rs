@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crds::Family;
-use lbnodeagent::liveness::health::round::{
+use linux::neighbor::claim_listener::BEACON_ADDRESS;
+use liveness::health::round::{
     EchoCount, EchoRequest, FirewallReading, FirewallVerdict, HealthReadings, HealthRound, HostQuery, HostReading,
 };
-use lbnodeagent::vips::neighbor::claim_listener::BEACON_ADDRESS;
 
 use super::event::SimEvent;
 use super::node::ETH_LINK;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use crds::Family;
 use decisions::Uptime;
 use lbnodeagent::agent::AgentInput;
-use lbnodeagent::liveness::detector::{DETECTOR_PORT, IncomingProbe, NeighborProbeParams, OutgoingMessage};
-use lbnodeagent::liveness::members::HolderMessage;
-use lbnodeagent::vips::conflict_probe::ConflictProbeParams;
+use linux::conflict_probe::ConflictProbeParams;
+use liveness::detector::{DETECTOR_PORT, IncomingProbe, NeighborProbeParams, OutgoingMessage};
+use liveness::gossip::HolderMessage;
 
 use super::event::{KernelQuery, SimAnswer, SimEvent, SimProbe};
 use super::node::mac;

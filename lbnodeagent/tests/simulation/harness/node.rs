@@ -8,14 +8,12 @@ use decisions::Uptime;
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 use lbnodeagent::agent::{Agent, AgentInput, Effect, Now};
-use lbnodeagent::liveness::detector::FailureDetector;
-use lbnodeagent::liveness::health::round::HealthReadings;
-use lbnodeagent::liveness::members::{Member, NodeMeta};
 use lbnodeagent::report::metrics::AgentMetrics;
-use lbnodeagent::vips::kernel::{
-    AddressChange, AddressLifetime, DefaultRoute, KernelAddress, KernelSnapshot, Link, VipAddress,
-};
-use lbnodeagent::vips::reannounce::AnnouncedVips;
+use linux::kernel::{AddressChange, AddressLifetime, DefaultRoute, KernelAddress, KernelSnapshot, Link, VipAddress};
+use linux::reannounce::AnnouncedVips;
+use liveness::detector::FailureDetector;
+use liveness::gossip::{Member, NodeMeta};
+use liveness::health::round::HealthReadings;
 use serde_json::json;
 
 use super::inbound::InboundTraffic;
@@ -81,6 +79,10 @@ pub(crate) struct SimNode {
     /// When the VIPs with a lifetime expire. No scenario runs long enough to need their removal.
     pub(crate) expiries: BTreeMap<(u32, IpAddr), Uptime>,
     pub(crate) has_dummy: bool,
+    /// Its kernel refuses to create a dummy interface.
+    pub(crate) refuses_dummy: bool,
+    /// Its kernel refuses to list links, addresses and routes.
+    pub(crate) refuses_snapshots: bool,
     pub(crate) next_announcement_at: Uptime,
 }
 
@@ -129,6 +131,8 @@ impl SimNode {
             vips: BTreeMap::new(),
             expiries: BTreeMap::new(),
             has_dummy: false,
+            refuses_dummy: false,
+            refuses_snapshots: false,
             next_announcement_at: Uptime::ZERO,
         }
     }
@@ -286,6 +290,7 @@ pub(crate) fn base_snapshot(node: usize, addresses: &BTreeSet<IpNet>) -> KernelS
         link: link_index(link_of(net.addr())),
         metric: link_index(link_of(net.addr())),
         gateway: net.hosts().next_back(),
+        is_advertised: false,
     };
 
     KernelSnapshot {

@@ -121,6 +121,7 @@ fn default_interface_has_lowest_metric() {
         link,
         metric,
         gateway: None,
+        is_advertised: false,
     };
     let rows: [(&str, Vec<DefaultRoute>, Option<&str>); 5] = [
         ("no route", vec![], None),

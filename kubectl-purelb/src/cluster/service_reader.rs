@@ -1,0 +1,150 @@
+//! Adds the data that `explain` needs to a snapshot. If the user may not read the whole cluster, it builds a snapshot
+//! from the Service's namespace instead.
+
+use std::net::IpAddr;
+
+use anyhow::{Result, anyhow};
+use crds::event::{ALLOCATOR, LBNODEAGENT};
+use crds::service::ingress;
+use crds::{Parsed, ServiceKey, SlimService};
+use k8s_openapi::api::core::v1::{self as core, Pod, Service, ServiceSpec};
+use k8s_openapi::api::events::v1::{Event, EventSeries};
+use kube::Client;
+use kube::api::{Api, ListParams};
+
+use super::api_client::{get_object, is_forbidden_listing, list_objects, server_time};
+use super::declared_ports::DeclaredPorts;
+use super::network_policies::PolicyNamespace;
+use super::snapshot::{ClusterSnapshot, FailedRead, parse_service_target};
+use crate::output::render::{describe_causes, join_all};
+
+/// A Service's Pods are mostly alike, so a sample shows their ports and labels.
+const MAX_SELECTED_PODS: u32 = 50;
+
+pub(crate) async fn complete_snapshot(
+    client: &Client,
+    snapshot: Result<ClusterSnapshot>,
+    target: &str,
+    namespace: &str,
+) -> Result<ClusterSnapshot> {
+    let (wanted, ip) = (parse_service_target(target, namespace), target.parse::<IpAddr>().ok());
+    let mut cluster = match snapshot {
+        Err(error) if is_forbidden_listing(&error) => read_namespace(client, &wanted, ip).await?,
+        other => other?,
+    };
+
+    let explained = cluster.services.iter().filter_map(|service| {
+        let key = ServiceKey::of(service);
+        let has_ip = ip.is_some_and(|ip| ingress(service).contains(&ip));
+        (key == wanted || key.to_string() == target || has_ip).then_some(key)
+    });
+    for key in explained.collect::<Vec<_>>() {
+        Box::pin(add_service_details(client, &mut cluster, key)).await;
+    }
+    cluster.failed_reads.sort();
+    cluster.failed_reads.dedup();
+    Ok(cluster)
+}
+
+async fn add_service_details(client: &Client, cluster: &mut ClusterSnapshot, key: ServiceKey) {
+    let is_namespace_only = !cluster.was_read("servicegroups");
+    let (spec, events) = tokio::join!(read_spec(client, &key), read_events(client, &key, is_namespace_only));
+    let events = cluster.or_record_failure("events", events);
+    cluster.events.extend(events);
+
+    let Some(spec) = spec else { return };
+    let pods = read_selected_pods(client, &key.namespace, &spec).await;
+    if is_namespace_only {
+        let pods = cluster.or_record_failure("pods", pods);
+        cluster.selected_pods.insert(key.clone(), pods);
+    } else if let Ok(pods) = pods {
+        cluster
+            .declared_ports
+            .insert(key.clone(), DeclaredPorts::from_pods(&pods));
+    }
+    cluster.full_specs.insert(key, spec);
+}
+
+/// Reads a Service's complete spec with a list request, because the plugin's role has no `get` for Services.
+pub(crate) async fn read_spec(client: &Client, key: &ServiceKey) -> Option<ServiceSpec> {
+    let by_name = ListParams::default().fields(&format!("metadata.name={}", key.name));
+    let services = list_objects::<Service>(Api::namespaced(client.clone(), &key.namespace), &by_name).await;
+    services.ok()?.pop()?.spec
+}
+
+/// Reads a Service's events from either API group. Roles that allow `kubectl describe` cover the core group's events,
+/// whereas the plugin's role covers events.k8s.io.
+async fn read_events(client: &Client, key: &ServiceKey, uses_core_group: bool) -> kube::Result<Vec<Event>> {
+    let about = |field: &str| ListParams::default().fields(&format!("{field}.kind=Service,{field}.name={}", key.name));
+    if uses_core_group {
+        let api = Api::namespaced(client.clone(), &key.namespace);
+        let events = list_objects(api, &about("involvedObject")).await?;
+        return Ok(events.into_iter().map(convert_event).collect());
+    }
+
+    let api = Api::namespaced(client.clone(), &key.namespace);
+    let mut events: Vec<Event> = list_objects(api, &about("regarding")).await?;
+    events.retain(|event| matches!(event.reporting_controller.as_deref(), Some(ALLOCATOR | LBNODEAGENT)));
+    Ok(events)
+}
+
+/// Reads a sample of the running Pods that a Service selects.
+pub(crate) async fn read_selected_pods(client: &Client, namespace: &str, spec: &ServiceSpec) -> kube::Result<Vec<Pod>> {
+    let labels = spec.selector.iter().flatten();
+    let selector = join_all(labels.map(|(name, value)| format!("{name}={value}")), ",");
+    if selector.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let params = ListParams::default().labels(&selector).fields("status.phase=Running");
+    let api: Api<Parsed<Pod>> = Api::namespaced(client.clone(), namespace);
+    let page = api.list(&params.limit(MAX_SELECTED_PODS)).await?;
+    Ok(page.into_iter().map(|parsed| parsed.object).collect())
+}
+
+async fn read_namespace(client: &Client, key: &ServiceKey, ip: Option<IpAddr>) -> Result<ClusterSnapshot> {
+    let (api, all) = (Api::namespaced(client.clone(), &key.namespace), ListParams::default());
+    let services = match ip {
+        Some(_) => list_objects::<SlimService>(api, &all).await,
+        None => get_object(api, &key.name).await.map(Vec::from_iter),
+    };
+    let services = services.map_err(|error| anyhow!("Services cannot be read: {}", describe_causes(&error)))?;
+    let mut cluster = ClusterSnapshot {
+        now: server_time(client).await?,
+        has_crds: true,
+        services: services.into_iter().map(|SlimService(service)| service).collect(),
+        failed_reads: vec![FailedRead {
+            resource: "servicegroups".to_owned(),
+            reason: "your permissions don't cover pools, nodes, DSR and traffic (docs/kubectl.md#install)".to_owned(),
+        }],
+        ..ClusterSnapshot::default()
+    };
+
+    let slices = list_objects(Api::namespaced(client.clone(), &key.namespace), &all).await;
+    cluster.slices = cluster.or_record_failure("endpointslices", slices);
+    let policies = list_objects(Api::namespaced(client.clone(), &key.namespace), &all).await;
+    let namespace = PolicyNamespace {
+        policies: cluster.or_record_failure("networkpolicies", policies),
+        ..PolicyNamespace::default()
+    };
+    cluster.policy_namespaces.push(namespace);
+    Ok(cluster)
+}
+
+fn convert_event(event: core::Event) -> Event {
+    let series = event.series.and_then(|it| it.count.zip(it.last_observed_time));
+    Event {
+        regarding: Some(event.involved_object),
+        type_: event.type_,
+        reason: event.reason,
+        note: event.message,
+        event_time: event.event_time,
+        deprecated_last_timestamp: event.last_timestamp,
+        series: series.map(|(count, last_observed_time)| EventSeries {
+            count,
+            last_observed_time,
+        }),
+        reporting_controller: event.reporting_component,
+        ..Event::default()
+    }
+}

@@ -1,0 +1,8 @@
+//! Migration from other load balancers. [`import`] converts their settings, and [`import_report`] prints the result.
+//! `move` makes a [`plan`] and executes it. [`pin`] keeps the Services' addresses for another cluster.
+
+pub(crate) mod executor;
+pub mod import;
+pub mod import_report;
+pub mod pin;
+pub mod plan;

@@ -1,0 +1,89 @@
+//! Compares the rules with their listings in `lbnodeagent/dataplane/golden`, so that a review shows each change of a rule.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::listing::TableListing;
+use super::*;
+use crate::dsr::backend_ids::BackendsId;
+use crate::dsr::peers::DsrNodes;
+
+const MASQUERADE_MARK: u32 = 0x4000;
+
+/// Has something for each rule that depends on the cluster: a peer on two links, ports with and without session
+/// affinity, and local Pods.
+fn example_update(family: Family) -> TableUpdate {
+    let addresses = [
+        (2, "192.0.2.7"),
+        (2, "2001:db8:2::7"),
+        (3, "198.51.100.7"),
+        (3, "2001:db8:3::7"),
+    ];
+    let addresses = addresses.map(|(link, ip)| (link, ip.parse().unwrap()));
+    let peer = DsrPeer {
+        number: 7,
+        addresses: addresses.map(|(link, ip)| ((link, Family::of(ip)), ip)).into(),
+        ..DsrPeer::default()
+    };
+    let slots = u32::from(slots::FULL_TABLE_SLOTS);
+    TableUpdate {
+        families: [family].into(),
+        nodes: Arc::new(DsrNodes {
+            peers: vec![peer],
+            ..DsrNodes::default()
+        }),
+        shapes: [slots, slots | BackendsId::STICKY_FLAG].into(),
+        local_pod_counts: [2].into(),
+        ..TableUpdate::default()
+    }
+}
+
+fn list_table(family: Family, method: CopyMethod) -> TableListing {
+    let (update, timeout) = (example_update(family), OwnedTable::Dsr.element_timeout());
+    let batch = encode_update(
+        &update,
+        |_| Some(MASQUERADE_MARK),
+        |_| method,
+        timeout,
+        &BTreeSet::new(),
+    );
+    let mut listing = TableListing::default();
+    listing.apply(&batch);
+    listing.apply(&encode_budget(family));
+    listing.apply(&encode_bridged_flows(family));
+    listing
+}
+
+fn list_all_variants(family: Family) -> String {
+    let table = list_table(family, CopyMethod::Dup);
+    let mut uninstalled = table.clone();
+    let mut batch = NftBatch::new();
+    ChainWriter::new(OwnedTable::Dsr.in_family(family), &mut batch).write_uninstalled_chain();
+    uninstalled.apply(&batch);
+
+    format!(
+        "# The table purelb-flows. `make ruleset` generates this file, and netfilter/listing.rs explains its syntax.\n\
+         \n{}\n# If the kernel lacks dup, for peer 7 on links 2 and 3\n{}\n# During an uninstall\n{}",
+        table.changes_since(&TableListing::default()),
+        list_table(family, CopyMethod::Tee).changes_since(&table),
+        uninstalled.changes_since(&table),
+    )
+}
+
+#[test]
+fn rules_match_golden_files() {
+    for (family, name) in [(Family::V4, "dsr-ipv4.txt"), (Family::V6, "dsr-ipv6.txt")] {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden").join(name);
+        let actual = list_all_variants(family);
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            std::fs::write(&path, &actual).unwrap();
+        }
+
+        let golden = std::fs::read_to_string(&path).unwrap();
+        let first_difference = golden.lines().zip(actual.lines()).find(|(old, new)| old != new);
+        assert!(
+            golden == actual,
+            "{name} is out of date: run `make ruleset`, and review the changes. The first is {first_difference:#?}"
+        );
+    }
+}

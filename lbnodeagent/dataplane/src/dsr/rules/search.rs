@@ -1,0 +1,106 @@
+//! The *search* for a flow's peer. If this node receives a packet of an unknown flow, it asks its peers one at a time
+//! whether they track the flow.
+
+use linux::netfilter::expr::*;
+use linux::netfilter::uapi::IPPROTO_UDP;
+
+use super::flow_state::OPEN_FLOW_MAPS;
+use super::messages::{DscpSignal, PEER_RATE_FACTOR};
+use super::packet::{is_from_peer, load_sender};
+use super::priority::{has_priority_bits, is_live_peer, load_hop_key, load_priority, lookup_priority, set_priority};
+use super::{ChainWriter, increment};
+use crate::dsr::backend_ids::BackendsId;
+use crate::dsr::chains::Chain::*;
+use crate::dsr::counters::FlowCounter;
+use crate::dsr::sets::*;
+
+impl ChainWriter<'_> {
+    /// Writes the chains that query the peers one at a time, until one of them reports that it tracks the packet's
+    /// flow.
+    pub(super) fn write_search_chains(&mut self) {
+        rules! { self, BeginSearch;
+            self.raise_ttl_once();
+            jump(MeterSearch);
+            self.load_flow_key(), update_set(SEARCHED_FLOWS_SET, None), set_priority(0), go_to(QueryNextPeer);
+            go_to(AbandonSearch);
+        }
+
+        // The search has hit a limit. Most datagrams, such as DNS lookups, are the first of their flow anyway, so they
+        // start a new flow. TCP and QUIC packets are dropped and left for the client to retransmit, because the wrong
+        // node would reset their connection.
+        rules! { self, AbandonSearch;
+            self.is_quic_short_header(), increment(FlowCounter::RateLimited), drop_packet();
+            is_protocol(IPPROTO_UDP), go_to(EndSearch);
+            increment(FlowCounter::RateLimited), drop_packet();
+        }
+
+        // For a local VIP, query only the peers on the link where the datagram arrived. If a peer returned the datagram
+        // over another link, the new flow would start on that link, and its replies would leave through the wrong
+        // interface.
+        let is_moved = sequence([self.table.load_destination(KEY_REG), is_in_set(MOVED_LOCAL_VIPS_SET)]);
+        let stays_on_link = sequence([is_protocol(IPPROTO_UDP), is_moved]);
+        rules! { self, QueryNextPeer;
+            self.skip_raisable_ttls();
+            stays_on_link.clone(), lookup_priority(load_hop_key(), NEXT_ON_LINK_MAP), go_to(QueryPeer);
+            stays_on_link, go_to(EndSearch);
+            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), go_to(QueryPeer);
+            go_to(EndSearch);
+        }
+
+        self.write_rate_check(QueryPeer, PEER_RATE_FACTOR, &go_to(AbandonSearch));
+        // Peers that seem dead come last in the order. They may never reply, so they aren't queried for a packet that
+        // could start a new flow. If the port doesn't use DSR, they are queried only for TCP packets, and only while
+        // they may merely be paused.
+        rules! { self, QueryPeer;
+            is_live_peer(), go_to(SendQuery);
+            is_tcp_without_syn(), load_priority(KEY_REG), is_in_set(LATE_PEERS_SET), go_to(SendQuery);
+            self.load_backends(), has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(EndSearch);
+            is_tcp_without_syn(), go_to(QueryDeadPeer);
+            self.is_quic_short_header(), go_to(QueryDeadPeer);
+            go_to(EndSearch);
+        }
+
+        rules! { self, QueryDeadPeer;
+            set_priority(0);
+            is_from_peer(), load_sender();
+            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), go_to(SendQuery);
+            go_to(EndSearch);
+        }
+
+        // The peer's `NotHere` reply has lowered the TTL by 1. Add that 1 back only here, where the next query
+        // subtracts it again, so that the TTL still falls in every loop.
+        rules! { self, SendQuery;
+            self.has_signal(DscpSignal::NotHere), jump(RefundHop);
+            self.set_signal(DscpSignal::Query), increment(FlowCounter::Queried), go_to(SendToPeer);
+        }
+
+        rules! { self, RememberFoundPeer;
+            is_protocol(IPPROTO_UDP), increment(FlowCounter::Resolved);
+            self.forget_open_flow(), increment(FlowCounter::Learned), jump(RememberFlow);
+            drop_packet();
+        }
+
+        rules! { self, EndSearch;
+            self.set_signal(DscpSignal::NotHere), self.load_backends();
+            is_tcp_without_syn(), go_to(DeliverUntracked);
+            self.is_quic_short_header(), go_to(DeliverUntracked);
+            increment(FlowCounter::Resolved), go_to(BeginFlow);
+        }
+
+        // A packet that conntrack finds invalid may still belong to a healthy connection. It goes to the remembered
+        // peer if there is one, because any other node would reset the connection.
+        rules! { self, DeliverUntracked; increment(FlowCounter::Untracked); }
+        for map in OPEN_FLOW_MAPS {
+            rules! { self, DeliverUntracked; self.lookup_flow(map), is_live_peer(), go_to(SendToPeer); }
+        }
+        rules! { self, DeliverUntracked;
+            has_ct_state(CT_INVALID), go_to(ClearAndServe);
+            // The VIP's previous owner may track the connection, but lack the DSR table that would reply to a query.
+            self.load_previous_owner(), load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET), go_to(SendToPeer);
+            self.load_backends(), has_priority_bits(BackendsId::REMOTE_ONLY_FLAG, 0), go_to(ClearAndServe);
+            jump(LookupSlot);
+            is_live_peer(), go_to(SendToPeer);
+            go_to(ClearAndServe);
+        }
+    }
+}
