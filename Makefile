@@ -378,8 +378,13 @@ kubeadm: needs-test kubernetes ## Test the control-plane VIP with real kubeadm: 
 	@e2e/kubernetes/build --all --kubeadm >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 kubeadm::
 
-calico: needs-test kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine)
+calico: needs-test kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine), and beside real Calico (CNI_PLUGINS=DIR)
 	e2e/labs --ignored --nocapture --test-threads 1 routing::calico_pods::
+ifdef CNI_PLUGINS
+	e2e/labs --ignored --nocapture --test-threads 1 cni::calico_
+else
+	@.ci/not-run 'CNI_PLUGINS names no directory with Calico' cni::calico_
+endif
 
 firewalls: needs-firewalls kubernetes ## Test behind real ufw and firewalld, which run only in the lab's namespaces
 	e2e/labs --ignored --test-threads 1 vlan::firewalls::

@@ -3,6 +3,7 @@
 //! `CNI_PLUGINS` names a directory with the programs. The lab applies the objects of a plugin's manifest, and runs the
 //! programs of its workloads itself, each in the [`node_sandbox`] of its node.
 
+mod calico;
 mod cilium;
 mod flannel;
 pub(crate) mod node_sandbox;
@@ -17,6 +18,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use serde_json::Value;
 
+use self::calico::Backend;
 use crate::artifact_paths::cni_dir;
 use crate::lab::Lab;
 use crate::net::{CniPlugin, LabNode};
@@ -32,6 +34,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_mins(10);
 impl CniPlugin {
     const fn name(self) -> &'static str {
         match self {
+            Self::Calico | Self::CalicoVxlan => "calico",
             Self::Cilium | Self::CiliumDsr | Self::CiliumL2 => "cilium",
             Self::Flannel => "flannel",
         }
@@ -45,6 +48,8 @@ impl CniPlugin {
     /// Starts the plugin's daemons, and waits until all nodes can attach Pods.
     pub(crate) async fn start(self, lab: &Lab) -> Result<()> {
         match self {
+            Self::Calico => Box::pin(calico::start(lab, &self.directory()?, Backend::Bird)).await,
+            Self::CalicoVxlan => Box::pin(calico::start(lab, &self.directory()?, Backend::Vxlan)).await,
             Self::Cilium => cilium::start(lab, &self.directory()?, cilium::VXLAN_VALUES).await,
             Self::CiliumDsr => cilium::start(lab, &self.directory()?, cilium::DSR_VALUES).await,
             Self::CiliumL2 => cilium::start(lab, &self.directory()?, cilium::L2_VALUES).await,
@@ -56,6 +61,8 @@ impl CniPlugin {
     pub async fn restart(self, lab: &Lab, ns: &str) -> Result<()> {
         let node = lab.node(ns)?;
         match self {
+            Self::Calico => calico::restart(lab, node, &self.directory()?, Backend::Bird).await,
+            Self::CalicoVxlan => calico::restart(lab, node, &self.directory()?, Backend::Vxlan).await,
             Self::Cilium | Self::CiliumDsr | Self::CiliumL2 => cilium::restart(lab, node, &self.directory()?).await,
             Self::Flannel => flannel::restart(lab, node, &self.directory()?).await,
         }
@@ -86,6 +93,10 @@ impl CniPlugin {
     /// Runs the plugin as a container runtime does (CNI specification, section 2), and returns its output.
     async fn call(self, lab: &Lab, command: &str, node: &LabNode, ns: &str, pod: &Pod) -> Result<String> {
         let (plugin_dir, config) = match self {
+            Self::Calico | Self::CalicoVxlan => (
+                self.directory()?.join("bin"),
+                Box::pin(calico::network_config(lab, node)).await?,
+            ),
             Self::Cilium | Self::CiliumDsr | Self::CiliumL2 => {
                 (self.directory()?.join("bin"), cilium::network_config())
             }

@@ -196,6 +196,10 @@ pub enum PodNetwork {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CniPlugin {
+    /// Calico with a BGP mesh, without encapsulation.
+    Calico,
+    /// Calico with VXLAN, without BGP.
+    CalicoVxlan,
     /// Cilium with VXLAN and its BGP control plane. In a lab without kube-proxy it has `kubeProxyReplacement=true`.
     Cilium,
     /// Cilium with native routing, Maglev and DSR, for a lab without kube-proxy.

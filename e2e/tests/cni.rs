@@ -1,4 +1,4 @@
-//! The product beside real CNI plugins: `make cilium` and `make flannel`.
+//! The product beside real CNI plugins: `make calico`, `make cilium` and `make flannel`.
 //!
 //! A plugin takes minutes to start, so each lab runs many steps. A lab continues after a failed step, and prints a
 //! table of its measurements at the end.
@@ -18,6 +18,18 @@ use crate::failover::TAKEOVER_DELAY_ENV;
 use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, get_field, wait_for_http};
 use machine_settings::MachineSysctls;
 use site::{CniSite, OWNER, pod_name};
+
+#[test]
+#[ignore = "needs Calico: make calico"]
+fn calico_works_with_its_bgp_mesh() -> Result<()> {
+    check_platform("Calico, BGP mesh", CniPlugin::Calico, ProxyMode::Nftables)
+}
+
+#[test]
+#[ignore = "needs Calico: make calico"]
+fn calico_works_with_vxlan() -> Result<()> {
+    check_platform("Calico, VXLAN", CniPlugin::CalicoVxlan, ProxyMode::Iptables)
+}
 
 #[test]
 #[ignore = "needs Flannel: make flannel"]
@@ -159,6 +171,7 @@ async fn run_steps(site: &mut CniSite<'_>) {
     site.run_step("agent restart", disruptions::check_agent_restart).await;
     site.run_step("agent kill", disruptions::check_agent_kill).await;
     site.run_step("drain", disruptions::check_drain).await;
+    site.run_step("Pod network", reachability::check_pod_network).await;
     site.run_step("cable cut", disruptions::check_cable_cut).await;
     site.run_step("plugin restart", disruptions::check_plugin_restart).await;
     if site.plugin == CniPlugin::CiliumDsr {

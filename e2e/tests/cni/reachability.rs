@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use e2e::{CniPlugin, HttpSession, Lab, join_manifests, wait_until, workspace_binary};
 use futures::future::try_join_all;
 use serde_json::json;
@@ -119,13 +119,27 @@ async fn create_routed_services(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// Each node reaches every Pod in both IP families. Run this after VIPs have left a node.
+pub(super) async fn check_pod_network(site: &mut CniSite<'_>) -> Result<()> {
+    let list = "get pods --selector app=web --output jsonpath={.items[*].status.podIPs[*].ip}";
+    let pod_ips = site.lab.kubectl(list.split(' ')).await?;
+    ensure!(pod_ips.split(' ').count() == 2 * e2e::NODES.len(), "{pod_ips}");
+
+    for node in e2e::NODES {
+        for ip in pod_ips.split(' ') {
+            wait_for_http(site.lab, node, ip, LONG_TIMEOUT).await?;
+        }
+    }
+    Ok(())
+}
+
 pub(super) async fn check_node_ports(site: &mut CniSite<'_>) -> Result<()> {
     let backend = workspace_binary("e2e-backend")?;
     let argv = [&backend.to_string_lossy(), "sshd", OWNER, &SSH_PORT.to_string()];
     site.lab.start_process(OWNER, "sshd", argv, &[])?;
 
     let mut node_ports = vec![SSH_PORT, AGENT_METRICS_PORT, NODE_PORT];
-    node_ports.extend((site.plugin != CniPlugin::Flannel).then_some(CILIUM_HEALTH_PORT));
+    node_ports.extend(matches!(site.plugin, CniPlugin::Cilium | CniPlugin::CiliumDsr).then_some(CILIUM_HEALTH_PORT));
     node_ports.extend(site.has_kube_proxy.then_some(KUBE_PROXY_HEALTH_PORT));
     let node_ip = site.lab.node(OWNER)?.ipv4.to_string();
     wait_for_open_ports(site.lab, &[&node_ip], &node_ports, &node_ports).await?;
