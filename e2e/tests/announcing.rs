@@ -102,10 +102,7 @@ fn both_families_are_local_and_routed() -> Result<()> {
             .lines()
             .find(|line| line.contains(VIP_V6))
             .context("no such address")?;
-        ensure!(
-            line.contains(&format!("inet6 {VIP_V6}/64")),
-            "the interface's mask: {line}"
-        );
+        ensure!(line.contains(&format!("inet6 {VIP_V6}/128")), "a host prefix: {line}");
         ensure!(
             line.contains("deprecated"),
             "never a source of the node's own traffic: {line}"

@@ -60,7 +60,11 @@ async fn run_ip_commands(lab: &Lab, ns: &str, commands: &[&str]) -> Result<()> {
 #[test]
 fn removed_vip_is_restored_before_full_sync() -> Result<()> {
     with_services(async |lab, _| {
-        for (vip, device, prefix) in [(VIP_V4, "eth0", 16), (VIP_V6, "eth0", 64), (ROUTED_VIP, "kube-lb0", 32)] {
+        for (vip, device, prefix) in [
+            (VIP_V4, "eth0", 16),
+            (VIP_V6, "eth0", 128),
+            (ROUTED_VIP, "kube-lb0", 32),
+        ] {
             let ns = wait_for_holder(lab, vip).await?;
             let address = format!("{vip}/{prefix}");
             lab.exec(ns, ["ip", "address", "del", &address, "dev", device]).await?;
@@ -97,6 +101,79 @@ fn removed_vip_is_restored_before_full_sync() -> Result<()> {
             .await?;
         }
         Ok(())
+    })
+}
+
+/// Waits until w11's line for the IPv4 VIP on `device` shows whether it expires.
+async fn wait_for_lifetime(lab: &Lab, device: &str, expires: bool) -> Result<()> {
+    wait_until(&format!("the VIP expires: {expires}"), WAIT_TIMEOUT, async || {
+        let argv = ["ip", "-oneline", "address", "show", "dev", device, "to", VIP_V4];
+        let line = lab.exec("w11", argv).await?;
+        let is_permanent = line.contains("valid_lft forever");
+        ensure!(!line.is_empty() && is_permanent != expires, "{line}");
+        Ok(())
+    })
+    .await
+}
+
+/// With `KeepConfiguration`, systemd-networkd takes an address that expires for its lease.
+#[test]
+fn vip_does_not_expire_beside_a_permanent_lease() -> Result<()> {
+    with_services(async |lab, _| {
+        wait_for_lifetime(lab, "eth0", true).await?;
+
+        let from_dhcp = "route replace $(ip route show default | cut -d' ' -f1-5) proto dhcp";
+        run_ip_commands(lab, "w11", &[from_dhcp]).await?;
+        wait_for_lifetime(lab, "eth0", false).await?;
+
+        let leased = "address change 10.31.188.11/16 dev eth0 valid_lft 3600 preferred_lft 3600";
+        run_ip_commands(lab, "w11", &[leased]).await?;
+        wait_for_lifetime(lab, "eth0", true).await
+    })
+}
+
+/// Moves all addresses and routes of eth0 to a new bridge, without their marks and lifetimes, as Kube-OVN does.
+const MOVE_TO_BRIDGE: &str = r#"
+    ip link add br0 address $(ip -brief link show eth0 | awk '{print $3}') type bridge mcast_snooping 0
+    routes=$(ip -4 route show | grep ' via .* dev eth0' | sed 's/^/route replace /; s/dev eth0/dev br0/')
+    addresses=$(ip -oneline address show dev eth0 scope global |
+        awk '{print "address del", $4, "dev eth0"; print "address add", $4, "dev br0", ($3 == "inet6" ? "nodad" : "")}')
+    printf '%s\n' "$addresses" 'link set br0 up' 'link set eth0 master br0' "$routes" | ip -force -batch - || true"#;
+
+#[test]
+fn copied_vips_are_adopted_and_leave_in_a_drain() -> Result<()> {
+    with_services(async |lab, _| {
+        for vip in [VIP_V4, VIP_V6] {
+            lab.wait_for_holders(vip, None, &["w11"], WAIT_TIMEOUT).await?;
+        }
+        lab.exec("w11", ["sh", "-ec", MOVE_TO_BRIDGE]).await?;
+        wait_for_lifetime(lab, "br0", true).await?;
+
+        // A service proxy's own interface is left alone.
+        let proxy_link = [
+            "link add proxy0 arp off type veth peer name proxy1",
+            "address add 10.200.0.1/32 dev proxy0",
+        ];
+        run_ip_commands(lab, "w11", &proxy_link).await?;
+
+        let node = &lab.node("w11")?.name;
+        lab.run_plugin(["drain", node]).await?.into_stdout()?;
+        for vip in [VIP_V4, VIP_V6] {
+            lab.wait_for_holders(vip, None, &["m"], WAIT_TIMEOUT).await?;
+        }
+        let kept = lab.exec("w11", ["ip", "address", "show", "dev", "proxy0"]).await?;
+        ensure!(kept.contains(ROUTED_VIP), "{kept}");
+
+        // An address that appears while the agent doesn't have the VIP stays, so the node isn't drained.
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        run_ip_commands(lab, "w11", &["address add 10.31.200.2/16 dev br0"]).await?;
+        wait_until("drain fails", WAIT_TIMEOUT, async || {
+            let drain = lab.run_plugin(["drain", node, "--timeout", "1s"]).await?;
+            ensure!(drain.stdout.contains("still has 10.31.200.2"), "{}", drain.stdout);
+            ensure!(drain.into_stdout().is_err(), "it reports success");
+            Ok(())
+        })
+        .await
     })
 }
 
@@ -286,7 +363,7 @@ fn purelb_leftovers_are_adopted_and_foreign_kept() -> Result<()> {
         .await?;
         assert_stays("the rest is there", Duration::from_secs(1), async || {
             let addresses = node_addresses(&lab, "w11").await?;
-            for text in ["10.31.200.2/16", "fd00:10:31::c8:1/64", "10.200.0.1/32"] {
+            for text in ["10.31.200.2/16", "fd00:10:31::c8:1/128", "10.200.0.1/32"] {
                 ensure!(addresses.contains(text), "{text} of a Service is kept: {addresses}");
             }
             for text in ["10.31.200.29/16", "10.31.199.1/16", "10.66.0.1/32", "10.31.188.11/16"] {

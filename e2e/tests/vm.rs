@@ -118,7 +118,7 @@ async fn check_dual_stack(lab: &Lab, guest: &GuestVm, frr: &BgpSpeaker) -> Resul
 
     // The guest's own VIPs are on its interface, and routed ones on kube-lb0.
     wait_for_guest_address(guest, "eth0", "10.31.200.3/16").await?;
-    let output = wait_for_guest_address(guest, "eth0", "fd00:10:31::c8:2/64").await?;
+    let output = wait_for_guest_address(guest, "eth0", "fd00:10:31::c8:2/128").await?;
     println!("{output}");
     ensure!(!output.contains(PEER_VIP_PAIR[1]), "w11 announces it: {output}");
     wait_for_guest_address(guest, "kube-lb0", "10.200.0.1/32").await?;

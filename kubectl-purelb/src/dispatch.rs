@@ -529,9 +529,11 @@ async fn run_drain(
 
     loop {
         let cluster = session.read_snapshot(SnapshotOptions::default()).await?;
-        let vips_left = drain::announced_count(&ClusterView::new(&cluster), &node).unwrap_or_default();
-        if vips_left == 0 || started.elapsed() >= timeout {
-            let drained = drain::DrainReport::new(&node, true, (vips_before, vips_left), started.elapsed());
+        let view = ClusterView::new(&cluster);
+        let vips_left = drain::announced_count(&view, &node).unwrap_or_default();
+        let drained = drain::DrainReport::new(&node, true, (vips_before, vips_left), started.elapsed())
+            .with_copies(drain::copied_vips(&view, &node));
+        if drained.is_complete() || started.elapsed() >= timeout {
             return finish_with_report(session.global, &drained, drained.is_complete());
         }
         sleep(REFRESH_INTERVAL / 8).await;

@@ -10,5 +10,5 @@ pub use kernel_vips::KernelVips;
 pub use pod_links::{LinkSelection, PodLinkFilter};
 pub use snapshot::{
     ADDRESS_METRIC, ADDRESS_PROTOCOL, CONTROL_PLANE_VIP_METRIC, CONTROL_PLANE_VIP_PROTOCOL, DefaultRoute,
-    IPVS_INTERFACE, KernelAddress, KernelSnapshot, Link,
+    IPVS_INTERFACE, KernelAddress, KernelSnapshot, Link, RouteOrigin,
 };

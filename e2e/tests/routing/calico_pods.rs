@@ -151,21 +151,6 @@ impl CalicoStateSnapshot {
         Ok(Self(lines))
     }
 
-    /// When an IPv6 VIP leaves a node, BIRD withdraws the connected subnet, and reaches other nodes' Pods through the
-    /// gateway (docs/platform-guides.md).
-    fn without_ipv6_next_hops(&self) -> Self {
-        let strip = |line: &String| match line.split_once(" via ") {
-            Some((route, _)) if route.contains("fd00:10:244:") && line.contains("proto bird") => route.to_owned(),
-            _ => line.clone(),
-        };
-        Self(
-            self.0
-                .iter()
-                .map(|(node, lines)| (node.clone(), lines.iter().map(strip).collect()))
-                .collect(),
-        )
-    }
-
     /// Checks that no line is gone, and that all new lines are about VIPs.
     fn check_only_vips_added(&self, before: &Self) -> Result<()> {
         let vip_markers = ["kube-lb0", "10.200.", "fd00:200:", "10.31.188.22", "fd00:10:31::c8:"];
@@ -667,8 +652,7 @@ impl CalicoFixture {
         let [kernels, sessions] = &self.before;
         CalicoStateSnapshot::from_kernels(&lab)
             .await?
-            .without_ipv6_next_hops()
-            .check_only_vips_added(&kernels.without_ipv6_next_hops())?;
+            .check_only_vips_added(kernels)?;
         CalicoStateSnapshot::from_sessions(&self.birds)
             .await?
             .check_only_vips_added(sessions)?;

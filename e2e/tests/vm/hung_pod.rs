@@ -59,7 +59,7 @@ fn hung_pod_leaves_forwarding_on_with_ipvs() -> Result<()> {
 
         let guest = lab.start_guest(GuestUplink::Nic).await?;
         wait_for_guest_address(&guest, "eth0", &format!("{}/16", GUEST_VIPS[0])).await?;
-        wait_for_guest_address(&guest, "eth0", &format!("{}/64", GUEST_VIPS[1])).await?;
+        wait_for_guest_address(&guest, "eth0", &format!("{}/128", GUEST_VIPS[1])).await?;
         let reasons = KubectlQuery::field(&lab, NAMESPACE, "lbnodes", "{.items[*].status.forwarding.reason}");
         reasons.wait_for_value("On On", VERY_LONG_TIMEOUT).await?;
 

@@ -2,6 +2,7 @@
 //!
 //! Both commands change only one label on the Node.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -39,6 +40,9 @@ pub struct DrainReport {
     vips_before: u32,
     #[serde(rename = "has")]
     vips_left: u32,
+    /// See [`copied_vips`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    copies: Vec<IpAddr>,
     milliseconds: u128,
 }
 
@@ -147,6 +151,24 @@ pub fn announced_count(view: &ClusterView<'_>, name: &str) -> Option<u32> {
     Some(status.local.saturating_add(status.routed))
 }
 
+/// Returns the local VIPs that another program has added to a node, and that its agent therefore doesn't remove.
+///
+/// An address that is on all nodes belongs to a service proxy, such as kube-router, and is left out.
+pub fn copied_vips(view: &ClusterView<'_>, node: &str) -> Vec<IpAddr> {
+    let foreign_addresses = |agent: &AgentView<'_>| -> Option<BTreeSet<IpAddr>> {
+        let listed = agent.status?.addresses.iter();
+        Some(listed.filter_map(|address| address.parse().ok()).collect())
+    };
+    let own = view.agents.get(node).and_then(foreign_addresses).unwrap_or_default();
+    let all: Vec<_> = view.agents.values().filter_map(foreign_addresses).collect();
+    let is_on_all_nodes = |ip: &IpAddr| all.iter().all(|addresses| addresses.contains(ip));
+    let unusual: Vec<IpAddr> = own.into_iter().filter(|ip| !is_on_all_nodes(ip)).collect();
+
+    let elections = view.run_elections(Some(node), Some(&unusual)).into_iter();
+    let local = elections.filter(|(_, owner)| matches!(owner, ElectionResult::Node(_)));
+    local.map(|(ip, _)| ip).collect()
+}
+
 impl DrainReport {
     pub fn new(node: &str, is_drained: bool, (vips_before, vips_left): (u32, u32), duration: Duration) -> Self {
         Self {
@@ -154,12 +176,18 @@ impl DrainReport {
             is_drained,
             vips_before,
             vips_left,
+            copies: Vec::new(),
             milliseconds: duration.as_millis(),
         }
     }
 
+    #[must_use]
+    pub fn with_copies(self, copies: Vec<IpAddr>) -> Self {
+        Self { copies, ..self }
+    }
+
     pub const fn is_complete(&self) -> bool {
-        !self.is_drained || self.vips_left == 0
+        !self.is_drained || (self.vips_left == 0 && self.copies.is_empty())
     }
 }
 
@@ -176,6 +204,12 @@ impl Report for DrainReport {
             let before = self.vips_before;
             format!(
                 "{node} still has {left} of {before} after {milliseconds} ms. Start its agent, or stop its BGP daemon\n"
+            )
+        } else if !self.copies.is_empty() {
+            let copies = join_first(&self.copies, MAX_LISTED_ADDRESSES, ", ");
+            format!(
+                "{node} still has {copies}, which another program has added, so two nodes answer for each. On {node}, \
+                 find them with ip address show, and remove them\n"
             )
         } else {
             format!(

@@ -295,6 +295,26 @@ fn simulated_drain_follows_election() {
 }
 
 #[test]
+fn drain_fails_while_node_has_a_copy_of_a_vip() {
+    for (name, nodes_with_address, address, is_complete) in [
+        ("a copy", 1, "10.0.0.1", false),
+        ("a service proxy's address", 3, "10.0.0.1", true),
+        ("no Service's address", 1, "10.0.0.2", true),
+    ] {
+        let mut cluster = healthy_cluster();
+        for lbnode in &mut cluster.lbnodes[..nodes_with_address] {
+            lbnode.status.as_mut().unwrap().addresses.push(address.into());
+        }
+
+        let copies = drain::copied_vips(&ClusterView::new(&cluster), "a");
+        let report = drain::DrainReport::new("a", true, (1, 0), std::time::Duration::ZERO).with_copies(copies);
+        let text = render_table(&report);
+        assert_eq!(report.is_complete(), is_complete, "{name}");
+        assert_eq!(text.starts_with("a still has 10.0.0.1"), !is_complete, "{name}: {text}");
+    }
+}
+
+#[test]
 fn node_ignoring_label_cannot_be_drained() {
     for ignores in [false, true] {
         let mut cluster = healthy_cluster();

@@ -499,7 +499,7 @@ mod tests {
     use decisions::placement::eligibility::{Restriction, Scope};
     use decisions::placement::plan::InterfaceVip;
     use ipnet::IpNet;
-    use linux::kernel::{DefaultRoute, IPVS_INTERFACE, KernelSnapshot, Link, VipAddress};
+    use linux::kernel::{DefaultRoute, IPVS_INTERFACE, KernelSnapshot, Link, RouteOrigin, VipAddress};
     use serde_json::json;
 
     use super::*;
@@ -534,7 +534,7 @@ mod tests {
                     link: 2,
                     metric: 0,
                     gateway: None,
-                    is_advertised: false,
+                    origin: RouteOrigin::Other,
                 })
                 .into(),
             ..KernelSnapshot::default()

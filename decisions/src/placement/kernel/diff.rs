@@ -44,8 +44,8 @@ pub struct VipAddress {
     /// Index of the link that should have the VIP.
     pub link: u32,
     pub ip: IpAddr,
-    /// Prefix length in bits. A local VIP normally uses the length of the interface's subnet, and a routed VIP uses its
-    /// pool's aggregation.
+    /// Prefix length in bits. A local IPv4 VIP normally uses the length of the interface's subnet, and a routed VIP
+    /// uses its pool's aggregation.
     pub prefix_len: u8,
     /// The valid lifetime. The address is refreshed before more than half of it has passed.
     pub valid: AddressLifetime,

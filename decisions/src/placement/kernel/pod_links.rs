@@ -133,7 +133,7 @@ mod tests {
     use ipnet::IpNet;
 
     use super::*;
-    use crate::placement::kernel::DefaultRoute;
+    use crate::placement::kernel::{DefaultRoute, RouteOrigin};
 
     /// A link's name, kind, address and master, and whether it is kept. Links are numbered from 1.
     const LINKS: [(&str, &str, &str, Option<u32>, bool); 20] = [
@@ -177,7 +177,7 @@ mod tests {
             link: 1,
             metric: 0,
             gateway: None,
-            is_advertised: false,
+            origin: RouteOrigin::Other,
         });
         kernel
     }

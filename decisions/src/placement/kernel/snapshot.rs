@@ -187,8 +187,17 @@ pub struct DefaultRoute {
     pub metric: u32,
     /// The next hop. `None` if the route has no next hop, or if the next hop is in the other IP family.
     pub gateway: Option<IpAddr>,
-    /// `RTPROT_RA`: the route comes from a router advertisement.
-    pub is_advertised: bool,
+    pub origin: RouteOrigin,
+}
+
+/// Where a route comes from, according to its protocol field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteOrigin {
+    /// `RTPROT_RA`.
+    RouterAdvertisement,
+    /// `RTPROT_DHCP`.
+    Dhcp,
+    Other,
 }
 
 /// Links, addresses and default routes of one network namespace at one moment.
@@ -352,6 +361,17 @@ impl KernelSnapshot {
             .filter(|address| address.subnet() == Some(subnet))
             .min_by_key(|address| address.ip.is_ipv6() && is_deprecated(address))?;
         IpNet::new(address.ip, address.prefix_len).ok()
+    }
+
+    /// Whether a link's IPv4 default route comes from DHCP, although none of its own IPv4 addresses expires. This is how
+    /// systemd-networkd's `KeepConfiguration` looks.
+    pub(in crate::placement) fn has_permanent_lease(&self, link: u32) -> bool {
+        let mut routes = self.default_routes.iter().filter(|route| route.link == link);
+        let mut own = self
+            .addresses_on(link)
+            .filter(|address| address.ip.is_ipv4() && address.makes_subnet_usable());
+        routes.any(|route| route.family == Family::V4 && route.origin == RouteOrigin::Dhcp)
+            && own.all(|address| address.expires_in.is_none())
     }
 
     /// Whether a link is a bridge or bond member, whose addresses belong on the bridge or bond instead. A VRF member

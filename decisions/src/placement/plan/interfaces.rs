@@ -13,7 +13,7 @@ use smol_str::SmolStr;
 use super::{CandidateNode, InterfaceVip, LinkAddress, UnannouncedReason};
 use crate::placement::config::{InterfaceSelector, NodeConfig};
 use crate::placement::eligibility::{RestrictionReason, Scope, VipKind};
-use crate::placement::kernel::{KernelSnapshot, Link, VipAddress};
+use crate::placement::kernel::{AddressLifetime, KernelSnapshot, Link, VipAddress};
 use crate::placement::neighbor::AnnounceTarget;
 use crate::placement::neighbor::frame::Mac;
 use crate::placement::node_network::{GroupRange, NodeNetwork};
@@ -39,6 +39,8 @@ struct InterfaceSubnets {
     is_numbered: bool,
     /// Whether the node has any address of `family` on this link, in any subnet.
     has_own_address: bool,
+    /// See [`KernelSnapshot::has_permanent_lease`].
+    has_permanent_lease: bool,
 }
 
 impl LocalSubnets {
@@ -62,6 +64,7 @@ impl LocalSubnets {
                 subnets: [range.subnet].into(),
                 is_numbered: range.is_numbered,
                 has_own_address: own.any(|subnet| Family::of(subnet.addr()) == family),
+                has_permanent_lease: network.kernel.has_permanent_lease(link.index),
             }
         });
         let configured = [Family::V4, Family::V6].into_iter().flat_map(|family| {
@@ -74,6 +77,7 @@ impl LocalSubnets {
                     subnets: network.usable_subnets(link.index),
                     is_numbered: true,
                     has_own_address: true,
+                    has_permanent_lease: network.kernel.has_permanent_lease(link.index),
                 })
         });
 
@@ -114,23 +118,32 @@ impl LocalSubnets {
         self.find(vip).is_some_and(|(interface, _)| !interface.is_numbered)
     }
 
-    /// Places a local VIP on the first interface that is in its subnet, using the subnet's prefix length. If the node
-    /// has no address of its own in the subnet, the VIP is a /32 or /128, so that the kernel adds no route to the
-    /// subnet.
+    /// Places a local VIP on the first interface that is in its subnet.
+    ///
+    /// If the node has no address of its own in the subnet, the VIP is a /32 or /128, so that the kernel adds no route
+    /// to the subnet. An IPv6 VIP is also a /128 unless it must add that route, because Calico's BIRD withdraws a subnet
+    /// as soon as one of its IPv6 addresses is removed.
     pub(super) fn address_for(&self, config: &NodeConfig, vip: IpAddr) -> Option<InterfaceVip> {
         let (interface, subnet) = self.find(vip)?;
-        let prefix_len = if interface.is_numbered {
+        let mut settings = config.local_addresses;
+        let prefix_len = if interface.is_numbered && (vip.is_ipv4() || settings.no_prefix_route == Some(false)) {
             subnet.prefix_len()
         } else {
             subnet.max_prefix_len()
         };
+
+        // After a restart, systemd-networkd would take a VIP that expires for its lease, and ask the DHCP server for it.
+        if vip.is_ipv4() && interface.has_permanent_lease && settings.valid.is_none() {
+            settings.valid = Some(AddressLifetime::Forever);
+            settings.preferred = settings.preferred.and(Some(AddressLifetime::Forever));
+        }
 
         let address = VipAddress {
             is_link_scoped: vip.is_ipv4() && !interface.has_own_address,
             ..VipAddress::local(interface.link, vip, prefix_len)
         };
         Some(InterfaceVip {
-            address: config.local_addresses.apply_to_local(address),
+            address: settings.apply_to_local(address),
             interface: interface.name.clone(),
         })
     }

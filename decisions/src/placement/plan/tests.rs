@@ -15,7 +15,7 @@ use super::*;
 use crate::fixtures::{parse_group, parse_groups};
 use crate::placement::api_cache::{ApiCache, WatchEvent};
 use crate::placement::eligibility::Restriction;
-use crate::placement::kernel::{DefaultRoute, IPVS_INTERFACE, KernelAddress, KernelSnapshot, Link};
+use crate::placement::kernel::{DefaultRoute, IPVS_INTERFACE, KernelAddress, KernelSnapshot, Link, RouteOrigin};
 use crate::placement::node_identity::IdentityProgram;
 use crate::placement::peer_state::PeerState::{Agent, Node, Silent, Unheard, Unknown};
 use crate::placement::peer_state::ProbeTarget;
@@ -46,7 +46,7 @@ fn kernel_snapshot() -> KernelSnapshot {
         link: 2,
         metric: 0,
         gateway: None,
-        is_advertised: false,
+        origin: RouteOrigin::Other,
     };
 
     KernelSnapshot {
@@ -958,7 +958,7 @@ fn new_default_route_keeps_existing_subnets() {
         link,
         metric,
         gateway: None,
-        is_advertised: false,
+        origin: RouteOrigin::Other,
     };
     let before = kernel_snapshot();
 
@@ -1226,6 +1226,45 @@ fn skip_ipv6_dad_skips_only_ipv6_probes() {
                 "{placements:?}"
             );
         }
+    }
+}
+
+fn address_on_eth0(kernel: KernelSnapshot, options: &serde_json::Value, vip: &str) -> VipAddress {
+    let config = node_config(json!({"addressConfig": {"localInterface": options}}));
+    let subnets = super::interfaces::LocalSubnets::new(&kernel.into(), &config);
+    subnets.address_for(&config, vip.parse().unwrap()).unwrap().address
+}
+
+#[test]
+fn ipv6_vip_has_the_subnets_prefix_length_only_for_its_route() {
+    for (options, vip, expected) in [
+        (json!({}), "fd00::64", 128),
+        (json!({"noPrefixRoute": true}), "fd00::64", 128),
+        (json!({"noPrefixRoute": false}), "fd00::64", 64),
+        (json!({"noPrefixRoute": true}), "10.31.188.64", 16),
+    ] {
+        let address = address_on_eth0(kernel_snapshot(), &options, vip);
+        assert_eq!(address.prefix_len, expected, "{vip} with {options}");
+    }
+}
+
+#[test]
+fn ipv4_vip_has_no_default_lifetime_beside_a_permanent_lease() {
+    use RouteOrigin::{Dhcp, Other};
+
+    let (ipv4, ipv6, unset) = ("10.31.188.64", "fd00::64", json!({}));
+    for (name, origin, lease, options, vip, expected) in [
+        ("KeepConfiguration", Dhcp, None, &unset, ipv4, None),
+        ("an ordinary lease", Dhcp, Some(3600), &unset, ipv4, Some(1200)),
+        ("a static IP", Other, None, &unset, ipv4, Some(1200)),
+        ("IPv6", Dhcp, None, &unset, ipv6, Some(1200)),
+        ("configured", Dhcp, None, &json!({"validLifetime": 90}), ipv4, Some(90)),
+    ] {
+        let mut kernel = kernel_snapshot();
+        kernel.default_routes[0].origin = origin;
+        kernel.addresses[0].expires_in = lease;
+        let address = address_on_eth0(kernel, options, vip).to_kernel_address();
+        assert_eq!(address.expires_in, expected, "{name}");
     }
 }
 

@@ -48,7 +48,7 @@ fn is_in_subnet(address: &KernelAddress) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use linux::kernel::DefaultRoute;
+    use linux::kernel::{DefaultRoute, RouteOrigin};
 
     use super::*;
 
@@ -79,7 +79,7 @@ mod tests {
             link: 1,
             metric: 0,
             gateway: None,
-            is_advertised: false,
+            origin: RouteOrigin::Other,
         });
         for ((kind, address, master, _), index) in rows.into_iter().zip(1..) {
             kernel.links.push(Link {

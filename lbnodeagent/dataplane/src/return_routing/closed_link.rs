@@ -17,7 +17,7 @@ use crds::{Announce, Family};
 use decisions::placement::node_network::NodeNetwork;
 use decisions::placement::plan::GroupIndex;
 use ipnet::IpNet;
-use linux::kernel::KernelAddress;
+use linux::kernel::{KernelAddress, RouteOrigin};
 use linux::neighbor::Mac;
 use linux::netfilter::NftBatch;
 use linux::netfilter::expr::*;
@@ -74,7 +74,8 @@ pub(super) fn find_closed_links(network: &NodeNetwork, groups: &GroupIndex) -> V
     // A link with a default route is in use even if it has no address, as with BGP unnumbered.
     let mut used: BTreeSet<(Family, u32)> = own.iter().map(|(link, ip)| (Family::of(*ip), *link)).collect();
     let routes = kernel.default_routes.iter();
-    let routes = routes.filter(|route| !(isolated.contains(&route.link) && route.is_advertised));
+    let routes =
+        routes.filter(|route| !(isolated.contains(&route.link) && route.origin == RouteOrigin::RouterAdvertisement));
     used.extend(routes.map(|route| (route.family, route.link)));
     // A link is also a fallback after its advertised default route has expired.
     used.extend(

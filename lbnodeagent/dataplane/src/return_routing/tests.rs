@@ -1,4 +1,4 @@
-use linux::kernel::{DefaultRoute, KernelAddress, KernelSnapshot};
+use linux::kernel::{DefaultRoute, KernelAddress, KernelSnapshot, RouteOrigin};
 
 use super::mark::PacketKind;
 use super::*;
@@ -18,7 +18,7 @@ fn network_with(assigned_ranges: Vec<GroupRange>) -> NodeNetwork {
             link: 1,
             metric: 0,
             gateway: None,
-            is_advertised: false,
+            origin: RouteOrigin::Other,
         }],
         ..KernelSnapshot::default()
     };
@@ -163,7 +163,7 @@ fn advertised_network(range: GroupRange) -> NodeNetwork {
         link: 2,
         metric: 1024,
         gateway: None,
-        is_advertised: true,
+        origin: RouteOrigin::RouterAdvertisement,
     });
     network
 }
@@ -211,7 +211,7 @@ fn router_advertisement_opens_only_links_that_the_node_uses() {
         ("static address", |it| add_address(it, "fd00:9::9"), [&[V4], &[]]),
         (
             "static route",
-            |it| it.kernel.default_routes[1].is_advertised = false,
+            |it| it.kernel.default_routes[1].origin = RouteOrigin::Other,
             [&[V4], &[]],
         ),
         ("only uplink", |it| it.kernel.default_routes[0].link = 2, [&[], &[]]),

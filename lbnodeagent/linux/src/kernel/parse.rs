@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crds::Family;
 use decisions::placement::kernel::{
     ADDRESS_METRIC, ADDRESS_PROTOCOL, CONTROL_PLANE_VIP_METRIC, CONTROL_PLANE_VIP_PROTOCOL, DefaultRoute,
-    KernelAddress, Link,
+    KernelAddress, Link, RouteOrigin,
 };
 use rtnetlink::packet_core::NetlinkBuffer;
 use rtnetlink::packet_route::AddressFamily;
@@ -143,12 +143,17 @@ pub fn routes(message: &RouteMessage) -> Vec<DefaultRoute> {
         }
     }
 
+    let origin = match header.protocol {
+        RouteProtocol::Ra => RouteOrigin::RouterAdvertisement,
+        RouteProtocol::Dhcp => RouteOrigin::Dhcp,
+        _ => RouteOrigin::Other,
+    };
     let to_route = |(link, gateway)| DefaultRoute {
         family,
         link,
         metric,
         gateway,
-        is_advertised: header.protocol == RouteProtocol::Ra,
+        origin,
     };
     links.into_iter().map(to_route).collect()
 }

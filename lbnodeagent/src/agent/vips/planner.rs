@@ -31,7 +31,7 @@ use liveness::timers::HANDOVER_DELAY;
 use smol_str::SmolStr;
 
 use super::address_conflicts::ConflictTracker;
-use super::adoption::adopt_leftovers;
+use super::adoption::VipAdopter;
 use super::announcements::VipAnnouncements;
 use super::foreign_handover::ForeignHandover;
 use super::holder_controller::HolderController;
@@ -59,6 +59,7 @@ pub(crate) struct VipPlanner {
     election: ElectionCache,
     /// The placement of every VIP.
     plan: VipPlan,
+    adopter: VipAdopter,
     owners: VipOwnerTracker,
     holders: HolderController,
     conflicts: ConflictTracker,
@@ -210,12 +211,13 @@ impl VipPlanner {
     }
 
     /// Separates the VIPs in `kernel` from the other addresses. Until the first plan, the VIPs include the addresses
-    /// that a killed PureLB agent left on this node.
-    pub(crate) fn find_vips(&self, ctx: &Context, config: &NodeConfig, kernel: KernelSnapshot) -> NodeNetwork {
-        if self.has_planned {
-            return kernel.into();
+    /// that a killed PureLB agent left on this node. After that, they include other programs' copies of them.
+    pub(crate) fn find_vips(&mut self, ctx: &Context, config: &NodeConfig, kernel: KernelSnapshot) -> NodeNetwork {
+        if !self.has_planned {
+            return self.adopter.adopt_leftovers(ctx, config, kernel);
         }
-        adopt_leftovers(ctx, config, kernel)
+        let is_announced = |ip| self.announced.contains_key(&ip);
+        self.adopter.adopt_copies(ctx, config, kernel, is_announced)
     }
 
     /// Records the owners of VIPs before this node joins the elections.
@@ -534,10 +536,12 @@ impl VipPlanner {
             ctx.metrics.set_announced(added, ctx.node_name(), ip, true);
         }
 
-        match vip {
-            Some(vip) => self.announced.insert(ip, vip),
-            None => self.announced.remove(&ip),
-        };
+        if let Some(vip) = vip {
+            self.announced.insert(ip, vip);
+        } else {
+            self.announced.remove(&ip);
+            self.adopter.record_release(ctx.now.uptime, ip);
+        }
     }
 
     /// Updates the metrics for the applied changes, and schedules retries for those that the kernel rejected. Returns

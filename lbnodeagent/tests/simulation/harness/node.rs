@@ -9,7 +9,9 @@ use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 use lbnodeagent::agent::{Agent, AgentInput, Effect, Now};
 use lbnodeagent::report::metrics::AgentMetrics;
-use linux::kernel::{AddressChange, AddressLifetime, DefaultRoute, KernelAddress, KernelSnapshot, Link, VipAddress};
+use linux::kernel::{
+    AddressChange, AddressLifetime, DefaultRoute, KernelAddress, KernelSnapshot, Link, RouteOrigin, VipAddress,
+};
 use linux::reannounce::AnnouncedVips;
 use liveness::detector::FailureDetector;
 use liveness::gossip::{Member, NodeMeta};
@@ -290,7 +292,7 @@ pub(crate) fn base_snapshot(node: usize, addresses: &BTreeSet<IpNet>) -> KernelS
         link: link_index(link_of(net.addr())),
         metric: link_index(link_of(net.addr())),
         gateway: net.hosts().next_back(),
-        is_advertised: false,
+        origin: RouteOrigin::Other,
     };
 
     KernelSnapshot {

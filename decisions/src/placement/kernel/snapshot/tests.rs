@@ -121,7 +121,7 @@ fn default_interface_has_lowest_metric() {
         link,
         metric,
         gateway: None,
-        is_advertised: false,
+        origin: RouteOrigin::Other,
     };
     let rows: [(&str, Vec<DefaultRoute>, Option<&str>); 5] = [
         ("no route", vec![], None),
