@@ -119,7 +119,7 @@ release-test:
     - make release-test
 
 # Publishes a tag like v1.2.3: images and chart in the project's container registry, the plugin and install.yaml in its package registry. It
-# is unsigned. docs/releases.md shows how to sign the published digests.
+# is unsigned. CONTRIBUTING.md shows how to sign the published digests.
 publish:
   needs: [test, rights, release-test]
   interruptible: false

@@ -1,7 +1,7 @@
 # Publishes a release when a tag like v1.2.3 is pushed: images and chart in ghcr.io/OWNER/REPOSITORY, the plugin and install.yaml on the
 # tag's page. It needs no settings and no secrets.
 #
-# The release is unsigned. docs/releases.md shows how to sign the published digests.
+# The release is unsigned. CONTRIBUTING.md shows how to sign the published digests.
 name: release
 on:
   push: {tags: ["v[0-9]*"]}
