@@ -300,7 +300,7 @@ smoke-labs: prepare-tools needs-rust
 	@e2e/labs --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/smoke.txt)
 
 # These labs build an earlier release, so they need its commit in the Git history.
-RELEASE_TESTS := alerts::upgrade distributions::last_release install::released_charts subnets::last_release \
+RELEASE_TESTS := alerts::upgrade distributions::last_release routing::rack_tunnel::faults::last_release install::released_charts subnets::last_release \
   upgrade::upgrade_and_rollback vlan::upgrade_and_rollback vlan::marks::connections_outlive
 
 lab-tools: needs-test kubernetes
@@ -381,9 +381,9 @@ kubeadm: needs-test kubernetes ## Test the control-plane VIP with real kubeadm: 
 calico: needs-test kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine), and beside real Calico (CNI_PLUGINS=DIR)
 	e2e/labs --ignored --nocapture --test-threads 1 routing::calico_pods::
 ifdef CNI_PLUGINS
-	e2e/labs --ignored --nocapture --test-threads 1 cni::calico_
+	e2e/labs --ignored --nocapture --test-threads 1 cni::calico_ rack_tunnel::connections_survive_beside_calico
 else
-	@.ci/not-run 'CNI_PLUGINS names no directory with Calico' cni::calico_
+	@.ci/not-run 'CNI_PLUGINS names no directory with Calico' cni::calico_ rack_tunnel::connections_survive_beside_calico
 endif
 
 firewalls: needs-firewalls kubernetes ## Test behind real ufw and firewalld, which run only in the lab's namespaces
@@ -473,7 +473,7 @@ bench-service: needs-test kubernetes ## Count failed connections when the node o
 bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
 	@e2e/kubernetes/build --all >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 routing::benchmarks
-	$(cargo_test) --quiet --test dsr -- --ignored --nocapture measured_a_packet
+	$(cargo_test) --quiet --test dsr -- --ignored --nocapture --test-threads 1 measured_a_packet measured_search
 
 bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
 	$(if $(PURELB_BIN_DIR),,cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent)

@@ -462,6 +462,7 @@ spec:
     neighbors:
       - address: 10.31.188.254
         as: 64601
+        bfd: true
         gracefulRestart: true
         localAS: 64601
         nodeSelector:
@@ -469,6 +470,7 @@ spec:
             rack: "1"
       - address: fd00:10:31::188:254
         as: 64601
+        bfd: true
         gracefulRestart: true
         localAS: 64601
         nodeSelector:
@@ -476,6 +478,7 @@ spec:
             rack: "1"
       - address: 10.31.189.254
         as: 64602
+        bfd: true
         gracefulRestart: true
         localAS: 64602
         nodeSelector:
@@ -483,6 +486,7 @@ spec:
             rack: "2"
       - address: fd00:10:31:1::189:254
         as: 64602
+        bfd: true
         gracefulRestart: true
         localAS: 64602
         nodeSelector:

@@ -317,6 +317,9 @@ pub struct DsrStatus {
     /// connections.
     #[serde(skip_serializing_if = "is_false")]
     pub queries_disabled: bool,
+    /// True if the node has the tunnel between racks, through which it finds connections in other subnets.
+    #[serde(skip_serializing_if = "is_false")]
+    pub tunnel: bool,
 }
 
 /// Why a node doesn't use direct server return (DSR) for new connections.
@@ -387,7 +390,7 @@ impl DsrStatus {
             active: true,
             reason: "On".to_owned(),
             message: "forwarding is on".to_owned(),
-            queries_disabled: false,
+            ..Self::default()
         }
     }
 
@@ -414,7 +417,7 @@ impl DsrStatus {
             active: false,
             reason: reason.as_str().to_owned(),
             message: crate::event::truncate(&format!("forwarding is off: {cause}"), MAX_TEXT_BYTES),
-            queries_disabled: false,
+            ..Self::default()
         }
     }
 

@@ -65,6 +65,8 @@ limits! {
     LOCAL_PODS = 256, "Pods behind one port", "kube-proxy chooses a Pod on any node";
     LOCAL_TARGETS_PER_VIP = 4096, "pairs of port and Pod on one VIP", "kube-proxy chooses a Pod on any node";
     LOCAL_TARGETS = 32_768, "pairs of port and Pod on all VIPs", "kube-proxy chooses a Pod on any node";
+    TUNNEL_PEERS = 128, "peers with the tunnel between racks",
+        "connections that routers move from the last nodes in other subnets are reset";
     // The kernel charges about 130 bytes per entry to the agent's memory limit, or twice as much while the table is
     // being replaced.
     BYPASS_ENTRIES = 131_072, "bypass entries, or an eighth of that for one Service",

@@ -11,7 +11,7 @@ use strum::{Display, EnumIter, EnumString};
 #[serde(default)]
 pub struct NodeProblem {
     /// `Configuration`, `Bgp`, `Ipvs`, `KubeProxy`, `PodNetwork`, `CannotServe`, `Calico`, `NodeAddress`, `ClosedPort`,
-    /// `OpenPorts`, `ReplyRouting`, `WatchInterrupted`, `SyncFailed` or `LimitExceeded`.
+    /// `OpenPorts`, `ReplyRouting`, `Tunnel`, `WatchInterrupted`, `SyncFailed` or `LimitExceeded`.
     pub reason: String,
     /// The problem, its impact and a fix.
     pub message: String,
@@ -67,6 +67,8 @@ pub enum ProblemReason {
     OpenPorts,
     /// The node can't route replies through the interface or gateway that is configured for a VIP's pool.
     ReplyRouting,
+    /// The tunnel between racks doesn't work on this node, or doesn't reach some other nodes.
+    Tunnel,
     /// The agent can't watch Services or EndpointSlices, so its list of Pods may be outdated.
     WatchInterrupted,
     /// The agent can't read the node's network state, or can't create the interface for routed VIPs.
@@ -132,6 +134,7 @@ impl ProblemReason {
             Self::PodNetwork | Self::Calico | Self::NodeAddress => "pod-network",
             Self::ClosedPort => "closed-port",
             Self::OpenPorts => "open-ports",
+            Self::Tunnel => "tunnel",
             Self::WatchInterrupted => "watch-interrupted",
             Self::SyncFailed => "sync-failed",
             Self::LimitExceeded => "limit-exceeded",

@@ -46,6 +46,11 @@ impl HttpSession {
     }
 
     pub fn read_response(&mut self) -> io::Result<String> {
+        // The body is one line.
+        self.read_until(|body| body.ends_with('\n'))
+    }
+
+    fn read_until(&mut self, is_complete: impl Fn(&str) -> bool) -> io::Result<String> {
         let mut response = Vec::new();
         let mut buffer = [0; 2048];
         loop {
@@ -55,12 +60,19 @@ impl HttpSession {
             }
             response.extend(buffer.get(..length).unwrap_or_default());
             let text = String::from_utf8_lossy(&response);
-            // The body is one line.
             let body = text.split_once("\r\n\r\n").map(|(_, body)| body);
-            if body.is_some_and(|body| body.ends_with('\n')) {
+            if body.is_some_and(&is_complete) {
                 return Ok(text.into_owned());
             }
         }
+    }
+
+    /// Sends a request with a body of this size, and waits until the backend has read all of it.
+    pub fn upload(&mut self, bytes: usize) -> io::Result<()> {
+        self.stream.set_write_timeout(self.stream.read_timeout()?)?;
+        let header = format!("POST /length HTTP/1.1\r\nHost: web\r\nContent-Length: {bytes}\r\n\r\n");
+        self.stream.write_all((header + &"x".repeat(bytes)).as_bytes())?;
+        self.read_until(|body| body == bytes.to_string()).map(drop)
     }
 
     pub fn round_trip(&mut self) -> io::Result<()> {

@@ -163,6 +163,10 @@ impl Lab {
         &self.0.nodes
     }
 
+    pub fn racks(&self) -> &'static [crate::net::racks::Rack] {
+        self.options().topology.racks()
+    }
+
     /// The node with this namespace (`w11`) or name.
     pub fn node(&self, node: &str) -> Result<&LabNode> {
         let node_names: Vec<_> = self.nodes().iter().map(|node| node.ns.as_str()).collect();

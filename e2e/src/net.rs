@@ -141,16 +141,25 @@ pub enum Topology {
     Lan,
     /// Four nodes in two racks: see [`racks`].
     Racks,
+    /// Four nodes in three racks.
+    ThreeRacks,
 }
 
 impl Topology {
     /// Whether the nodes reach each other without a router.
     fn share_subnet(self, node: &LabNode, other: &LabNode) -> bool {
-        match self {
-            Self::Lan => true,
-            Self::Racks => racks::RACKS
+        self == Self::Lan
+            || self
+                .racks()
                 .iter()
-                .any(|rack| rack.contains(node) && rack.contains(other)),
+                .any(|rack| rack.contains(node) && rack.contains(other))
+    }
+
+    pub(crate) const fn racks(self) -> &'static [racks::Rack] {
+        match self {
+            Self::Lan => &[],
+            Self::Racks => &racks::RACKS,
+            Self::ThreeRacks => &racks::THREE_RACKS,
         }
     }
 }
@@ -214,7 +223,7 @@ pub enum CniPlugin {
 pub(crate) fn lab_nodes(topology: Topology, count: u8) -> Vec<LabNode> {
     match topology {
         Topology::Lan => LabNode::first_n(count),
-        Topology::Racks => racks::nodes(),
+        Topology::Racks | Topology::ThreeRacks => racks::nodes(topology.racks()),
     }
 }
 
@@ -222,7 +231,7 @@ pub(crate) fn lab_nodes(topology: Topology, count: u8) -> Vec<LabNode> {
 pub(crate) fn build(sandbox: &Sandbox, topology: Topology, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
     match topology {
         Topology::Lan => build_lan(sandbox, pods, nodes),
-        Topology::Racks => racks::build(sandbox, pods, nodes),
+        Topology::Racks | Topology::ThreeRacks => racks::build(sandbox, topology.racks(), pods, nodes),
     }?;
 
     if let PodNetwork::Calico(encapsulation) = pods {

@@ -27,6 +27,7 @@ mod neighbor_options;
 mod outage_alert;
 mod overlaps;
 mod password_rotation;
+mod rack_tunnel;
 mod racks;
 mod router_guide;
 mod router_restart;
@@ -80,16 +81,30 @@ async fn taint_control_plane(lab: &Lab) -> Result<()> {
     lab.kubectl(["taint", "node", node, taint]).await.map(drop)
 }
 
-/// Starts FRR on the spine and on the switches of both racks.
+/// Starts FRR on the spine and on the racks' switches. A busy machine can exceed BFD's detection time, so BFD is off.
 async fn start_switches(lab: &Lab) -> Result<()> {
-    lab.start_speaker(
-        SpeakerKind::Frr,
-        "router",
-        &SpeakerConfig::from_file("leaf-spine/spine.conf")?,
-    )
-    .await?;
-    for rack in &RACKS {
+    start_rack_switches(lab, false).await
+}
+
+async fn start_rack_switches(lab: &Lab, has_bfd: bool) -> Result<()> {
+    let mut spine = SpeakerConfig::from_file("leaf-spine/spine.conf")?;
+    if lab.racks().len() > RACKS.len() {
+        for (second, third) in [
+            ("10.31.252.2", "10.31.253.2"),
+            ("fd00:10:31:252::2", "fd00:10:31:253::2"),
+        ] {
+            for option in ["peer-group TORS", "activate"] {
+                let line = format!("neighbor {second} {option}");
+                spine = spine.with_replacement(&line, &format!("{line}\n neighbor {third} {option}"));
+            }
+        }
+    }
+    lab.start_speaker(SpeakerKind::Frr, "router", &spine).await?;
+
+    let bfd = " neighbor NODES bfd\n";
+    for rack in lab.racks() {
         let tor = SpeakerConfig::from_file("leaf-spine/tor.conf")?
+            .with_replacement(bfd, if has_bfd { bfd } else { "" })
             .with_value("RACK_AS", &rack.autonomous_system.to_string())
             .with_value("RACK_IPV4", rack.subnet_ipv4)
             .with_value("RACK_IPV6", rack.subnet_ipv6)

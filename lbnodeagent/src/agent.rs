@@ -661,6 +661,7 @@ impl Agent {
             self.mark_dead_peers();
         }
         self.sync_table(host, OwnedTable::Dsr).await;
+        self.sync_table(host, OwnedTable::Tunnel).await;
         let scope = &decision.scope;
         if self.port_filter.reconcile(&self.ctx, last_sync, scope) {
             self.sync_table(host, OwnedTable::Ports).await;
@@ -705,6 +706,7 @@ impl Agent {
         let changed = ctx.cluster.take_changed_services();
         tables::traffic_inputs::send_services(ctx, &changed, effects);
         self.port_filter.update_endpoints(ctx, &changed);
+        self.dsr.record_pod_changes(ctx, &changed);
         let placements = &self.vips.plan().placements;
         let has_placed_all = is_full_sync && self.last_sync.is_some();
         if !has_placed_all {
@@ -725,6 +727,7 @@ impl Agent {
             self.mark_dead_peers();
         }
         self.sync_table(host, OwnedTable::Dsr).await;
+        self.sync_table(host, OwnedTable::Tunnel).await;
         self.dsr.schedule_removals(&self.ctx, &mut self.effects);
         self.dsr.report_status(&self.ctx, &mut self.effects);
         let add_dsr = |meta| self.dsr.complete_meta(&self.ctx, meta);
@@ -866,7 +869,7 @@ impl Agent {
         problems.extend(self.identity.problem());
         problems.extend(self.peers.problems());
         problems.extend(self.health.problems(ctx, self.peers.agent_without_ranking(ctx)));
-        problems.extend(self.dsr.problems());
+        problems.extend(self.dsr.problems(ctx));
         problems.extend(self.port_filter.problems());
         problems.extend(self.bypass.problems());
         problems.extend(self.return_routing.problems(ctx, self.vips.local_vips(), proxy));
@@ -916,12 +919,14 @@ impl Agent {
     /// Asks the component that owns `table` for its next change.
     fn next_table_change(&mut self, table: OwnedTable) -> Option<TableChange> {
         let now = self.ctx.now.uptime;
+        self.dsr.record_tunnel_refusal(&self.ctx);
         self.ctx.tables.begin_write(now, table, |mode| match table {
             OwnedTable::Dsr => {
                 let is_enabled = self.ctx.settings.is_dsr_enabled;
                 let update = self.dsr.next_update(now, is_enabled, mode)?;
                 Some(TableChange::Dsr(Box::new(update)))
             }
+            OwnedTable::Tunnel => self.dsr.next_tunnel_change(mode).map(TableChange::Tunnel),
             OwnedTable::Ports => self.port_filter.next_change(mode).map(TableChange::Ports),
             OwnedTable::Bypass => self.bypass.next_change(mode).map(TableChange::Bypass),
             OwnedTable::ReturnRouting => {

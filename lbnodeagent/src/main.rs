@@ -72,6 +72,10 @@ struct AgentFlags {
     /// survive when a VIP moves.
     #[arg(long, env = "PURELB_SEND_FLOWS_ON", default_value = "true", action = clap::ArgAction::Set)]
     send_flows_on: bool,
+    /// Keep the open connections of routed VIPs when routers move them to another subnet. This uses a VXLAN tunnel, and
+    /// needs UDP port 7940 between all nodes.
+    #[arg(long, env = "PURELB_RACK_TUNNEL", default_value = "false", action = clap::ArgAction::Set)]
+    rack_tunnel: bool,
     /// Seconds after which open connections through a dead node or to its Pods are reset. The default is 20. If this is
     /// unset, a dead owner's connections without DSR wait only 10 s. 0 sets no limit, except five minutes for
     /// connections through the node.
@@ -152,6 +156,7 @@ async fn run() -> anyhow::Result<()> {
         takeover_delay: flags.takeover_delay_seconds.map(u64::from).map(Duration::from_secs),
         arp_burst_rate: flags.arp_burst_rate,
         is_dsr_enabled: flags.send_flows_on,
+        is_tunnel_enabled: flags.rack_tunnel && flags.send_flows_on,
         reset_after_seconds: flags.reset_after_seconds,
         proxy_port: Some(flags.kube_proxy_health_port).filter(|port| *port > 0),
         return_routing: RoutingSettings {

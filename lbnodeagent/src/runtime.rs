@@ -630,7 +630,10 @@ async fn run_job(
 }
 
 async fn check_dsr(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) -> DsrCheckResult {
-    let result = dsr::hop_probe::run_probes(announcer, &probes).await;
+    let (result, filter_probes) = tokio::join!(
+        dsr::hop_probe::run_probes(announcer, &probes),
+        dsr::tunnel::filter_probe::run(&probes)
+    );
     let result = result.inspect_err(|error| tracing::debug!(%error, "cannot run the DSR probes"));
 
     let counters = dsr::nft::read_all_counters();
@@ -651,6 +654,7 @@ async fn check_dsr(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) -> DsrC
             .flat_map(dsr::nft::read_fallback_answers)
             .collect(),
         counters,
+        filter_probes,
     }
 }
 

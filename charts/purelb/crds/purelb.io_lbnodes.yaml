@@ -250,6 +250,11 @@ spec:
                       `On`, `FlowTableFull`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`,
                       `StatefulFirewall`, `DscpRewritten` or `ConnectionsFail`.
                     type: string
+                  tunnel:
+                    description: >-
+                      True if the node has the tunnel between racks, through which it finds
+                      connections in other subnets.
+                    type: boolean
                 type: object
               gateways:
                 description: |-
@@ -341,7 +346,7 @@ spec:
                     reason:
                       description: |-
                         `Configuration`, `Bgp`, `Ipvs`, `KubeProxy`, `PodNetwork`, `CannotServe`, `Calico`, `NodeAddress`, `ClosedPort`,
-                        `OpenPorts`, `ReplyRouting`, `WatchInterrupted`, `SyncFailed` or `LimitExceeded`.
+                        `OpenPorts`, `ReplyRouting`, `Tunnel`, `WatchInterrupted`, `SyncFailed` or `LimitExceeded`.
                       type: string
                     source:
                       description: Where the cause of a `Configuration` or `Bgp` problem lies.

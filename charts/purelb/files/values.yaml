@@ -198,6 +198,10 @@ lbnodeagent:
   # survive VIP moves and ECMP changes. The agents verify that the network allows it (docs/dsr.md).
   sendFlowsOn: true
 
+  # Keep the open connections of routed VIPs when routers move them to another rack or subnet. The agents then run a VXLAN tunnel, which
+  # needs UDP port 7940 between all nodes (docs/racks.md).
+  rackTunnel: false
+
   # Seconds before open connections through a dead node or to its Pods are reset, so that clients don't hang. Connections survive shorter
   # interruptions. The default is 20. If this is unset, a dead VIP owner's connections without direct server return wait only 10 s.
   # 0 disables the reset, but connections through a dead node still wait at most five minutes.

@@ -91,6 +91,10 @@ spec:
               value: {{ .Values.lbnodeagent.arpBurstRate | int | quote }}
             - name: PURELB_SEND_FLOWS_ON
               value: {{ .Values.lbnodeagent.sendFlowsOn | quote }}
+            {{- if .Values.lbnodeagent.rackTunnel }}
+            - name: PURELB_RACK_TUNNEL
+              value: "true"
+            {{- end }}
             {{- if not (kindIs "invalid" .Values.lbnodeagent.resetAfterSeconds) }}
             - name: PURELB_RESET_AFTER_SECONDS
               value: {{ .Values.lbnodeagent.resetAfterSeconds | quote }}

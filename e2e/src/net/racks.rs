@@ -16,7 +16,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use super::{
     ADMIN_IPV4, ADMIN_IPV6, CLIENT_IPV4, CLIENT_IPV6, LabNode, LanHost, PodNetwork, address_commands, connect_outside,
@@ -25,7 +25,7 @@ use super::{
 use crate::sandbox::{ROOT, Sandbox};
 
 /// A rack: its switch, the subnets of its nodes, and its link to the spine.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Rack {
     /// The namespace of its switch.
     pub tor: &'static str,
@@ -73,6 +73,21 @@ pub const RACKS: [Rack; 2] = [
     },
 ];
 
+pub(crate) const THREE_RACKS: [Rack; 3] = [
+    RACKS[0],
+    RACKS[1],
+    Rack {
+        tor: "tor3",
+        ipv4: Ipv4Addr::new(10, 31, 190, 254),
+        ipv6: Ipv6Addr::new(0xfd00, 0x10, 0x31, 2, 0, 0, 0x190, 0x254),
+        subnet_ipv4: "10.31.190.0/24",
+        subnet_ipv6: "fd00:10:31:2::/64",
+        spine_ipv4: Ipv4Addr::new(10, 31, 253, 1),
+        spine_ipv6: Ipv6Addr::new(0xfd00, 0x10, 0x31, 0x253, 0, 0, 0, 1),
+        autonomous_system: 64603,
+    },
+];
+
 impl Rack {
     /// The switch's addresses on the link to the spine.
     fn uplink_addresses(&self) -> (Ipv4Addr, Ipv6Addr) {
@@ -86,27 +101,32 @@ impl Rack {
     }
 }
 
-/// `m` and `w11` in the first rack, `w21` and `w22` in the second.
-pub(crate) fn nodes() -> Vec<LabNode> {
+/// `m` and `w11` in the first rack, and `w21` in the second. The last rack also has `w22`, or `w31` if it is the third.
+pub(crate) fn nodes(racks: &[Rack]) -> Vec<LabNode> {
+    let last = racks
+        .get(2)
+        .map_or_else(|| rack_node(&RACKS[1], 22), |third| rack_node(third, 31));
     vec![
         LabNode::from_number(1),
         LabNode::from_number(11),
-        second_rack_node(21),
-        second_rack_node(22),
+        rack_node(&RACKS[1], 21),
+        last,
     ]
 }
 
-fn second_rack_node(number: u8) -> LabNode {
-    let digits = u16::from_str_radix(&number.to_string(), 16).unwrap_or_default();
+fn rack_node(rack: &Rack, number: u8) -> LabNode {
+    let (mut ipv4, mut ipv6) = (rack.ipv4.octets(), rack.ipv6.segments());
+    ipv4[3] = number;
+    ipv6[7] = u16::from_str_radix(&number.to_string(), 16).unwrap_or_default();
     LabNode {
-        name: format!("tiny-cilium-worker-189-{number}.k8s.tcinternal"),
-        ipv4: Ipv4Addr::new(10, 31, 189, number),
-        ipv6: Ipv6Addr::new(0xfd00, 0x10, 0x31, 1, 0, 0, 0x189, digits),
+        name: format!("tiny-cilium-worker-{}-{number}.k8s.tcinternal", ipv4[2]),
+        ipv4: ipv4.into(),
+        ipv6: ipv6.into(),
         ..LabNode::from_number(number)
     }
 }
 
-pub(super) fn build(sandbox: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
+pub(super) fn build(sandbox: &Sandbox, racks: &[Rack], pods: PodNetwork, nodes: &[LabNode]) -> Result<()> {
     let node_addresses =
         |node_addresses: &'_ LabNode| -> (Ipv4Addr, Ipv6Addr) { (node_addresses.ipv4, node_addresses.ipv6) };
     let mut hosts: Vec<LanHost<'_>> = Vec::new();
@@ -118,7 +138,7 @@ pub(super) fn build(sandbox: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> R
         ipv4: CLIENT_IPV4,
         ipv6: CLIENT_IPV6,
     });
-    for rack in &RACKS {
+    for rack in racks {
         let (ns, ipv4, ipv6) = (rack.tor, rack.ipv4, rack.ipv6);
         hosts.push(LanHost { ns, ipv4, ipv6 });
     }
@@ -129,10 +149,10 @@ pub(super) fn build(sandbox: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> R
         ipv6: RACKS[0].spine_ipv6,
     };
 
-    let routers = ["tor1", "tor2", "router"];
+    let routers: Vec<&str> = racks.iter().map(|rack| rack.tor).chain(["router"]).collect();
     create_namespaces(sandbox, nodes, hosts.iter().chain([&spine]), &routers)?;
 
-    for (number, router) in (1..).zip(routers) {
+    for (number, router) in (1..).zip(&routers) {
         // If all switches hashed alike, the traffic of one spine link would all reach one node of a rack. A seed per
         // switch helps only with policy 3, which computes the hash. With policy 1, a packet that has only crossed veth
         // pairs keeps the hash from the client's kernel.
@@ -150,7 +170,7 @@ pub(super) fn build(sandbox: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> R
     }
 
     let mut commands = Vec::new();
-    for lan in ["lan1", "lan2"] {
+    for lan in racks.iter().map(|rack| bridge_for(rack.ipv4)) {
         commands.push(format!(
             "link add name {lan} type bridge stp_state 0 forward_delay 0 mcast_snooping 0"
         ));
@@ -169,12 +189,13 @@ pub(super) fn build(sandbox: &Sandbox, pods: PodNetwork, nodes: &[LabNode]) -> R
     run_ip_batch(sandbox, ROOT, commands)?;
 
     connect_outside(sandbox, "router")?;
-    for rack in &RACKS {
+    for rack in racks {
         connect_rack(sandbox, rack, pods, nodes)?;
     }
 
     for host in hosts.iter().filter(|host| !routers.contains(&host.ns)) {
-        let rack = &RACKS[usize::from(bridge_for(host.ipv4) == "lan2")];
+        let rack = racks.iter().find(|rack| bridge_for(rack.ipv4) == bridge_for(host.ipv4));
+        let rack = rack.context("a host outside the racks")?;
         let mut commands = address_commands("eth0", (host.ipv4, 24), host.ipv6).to_vec();
         commands.extend(default_route_commands(rack.ipv4.into(), rack.ipv6.into()));
         run_ip_batch(sandbox, host.ns, commands)?;
@@ -213,5 +234,9 @@ fn connect_rack(sandbox: &Sandbox, rack: &Rack, pods: PodNetwork, nodes: &[LabNo
 }
 
 fn bridge_for(address: Ipv4Addr) -> &'static str {
-    if address.octets()[2] == 189 { "lan2" } else { "lan1" }
+    match address.octets()[2] {
+        189 => "lan2",
+        190 => "lan3",
+        _ => "lan1",
+    }
 }

@@ -96,7 +96,7 @@ impl OpenFlows {
     }
 
     /// Splits the connections into those of this Pod and the others.
-    fn split_by_pod(self, pod: &str) -> (Self, Self) {
+    pub(crate) fn split_by_pod(self, pod: &str) -> (Self, Self) {
         let (streams, other_streams) = self.streams.into_iter().partition(|flow| flow.pod == pod);
         let (datagrams, other_datagrams) = self.datagrams.into_iter().partition(|flow| flow.pod == pod);
         let others = Self {
@@ -104,6 +104,20 @@ impl OpenFlows {
             datagrams: other_datagrams,
         };
         (Self { streams, datagrams }, others)
+    }
+
+    pub(crate) fn close_datagrams(&mut self) {
+        self.datagrams.clear();
+    }
+
+    /// Sends a request of this size over each of the first `count` connections.
+    pub(crate) fn upload(&mut self, count: usize, bytes: usize) -> Result<()> {
+        for stream in self.streams.iter_mut().take(count) {
+            stream
+                .upload(bytes)
+                .with_context(|| format!("an upload to {}", stream.pod))?;
+        }
+        Ok(())
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -1,4 +1,4 @@
-//! Agents are replaced in two racks, between which flow queries don't work.
+//! Agents are replaced in two racks, without the tunnel between them.
 //!
 //! Only w11 runs a routing daemon in the first rack, so the spine rehashes if it withdraws a route.
 
@@ -56,7 +56,7 @@ pub(super) async fn create_services(lab: &Lab, target_port: u16) -> Result<()> {
         .map(drop)
 }
 
-async fn wait_for_hop_count(lab: &Lab, router: &str, vip: &str, count: usize) -> Result<()> {
+pub(super) async fn wait_for_hop_count(lab: &Lab, router: &str, vip: &str, count: usize) -> Result<()> {
     wait_until(
         &format!("{router} has {count} next hops for {vip}"),
         LONG_TIMEOUT,
@@ -112,7 +112,7 @@ async fn start_cluster(lab: &Lab) -> Result<[Process; 2]> {
 
 /// Gives the agents' DaemonSet a pending Pod for each node. These are never replaced, because the test starts and stops
 /// the agents itself.
-async fn create_agent_pods(lab: &Lab) -> Result<()> {
+pub(super) async fn create_agent_pods(lab: &Lab) -> Result<()> {
     let strategy = json!({"type": "OnDelete", "rollingUpdate": null});
     // The lab's nodes have the taint not-ready.
     let template = json!({"spec": {"tolerations": [{"operator": "Exists"}]}});

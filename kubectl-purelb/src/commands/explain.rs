@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail};
 use crds::event::sanitize_line;
+use crds::lbnode::DsrStatus;
 use crds::record::ServiceRecord;
 use crds::service::{ingress, is_load_balancer};
 use crds::servicegroup::Group;
@@ -210,6 +211,7 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
     let has_strict_policy = explanation.findings.iter().any(|it| it.code == finding::PLB452);
     add_endpoint_facts(facts, view, key, managed.service, has_strict_policy);
     add_dsr_facts(facts, view, key, managed);
+    add_rack_fact(facts, view, managed);
     if !managed.vips.is_empty() {
         let rows = counted_traffic::port_rows(view, key);
         let period = view.counted_period(key, false);
@@ -699,6 +701,33 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
         };
         facts.add("forwarding", format!("not used for port {} ({cause})", port.port));
     }
+}
+
+/// Says whether open connections survive when routers move them between the subnets of a routed Service's nodes.
+fn add_rack_fact(facts: &mut FactList, view: &ClusterView<'_>, managed: &ServiceView<'_>) {
+    const RISK: &str = "a drain, a failover, or a subnet's first or last Pod can reset open connections";
+
+    let routed = managed.vips.iter().filter(|vip| vip.announcement.is_routed());
+    let Some(lacking) = routed
+        .filter_map(|vip| view.nodes_without_tunnel(vip.ip))
+        .max_by_key(Vec::len)
+    else {
+        return;
+    };
+    let text = if lacking.is_empty() {
+        "open connections survive a move between subnets, through the tunnel".to_owned()
+    } else if view.active_agents().any(|(_, agent)| agent.has_tunnel()) {
+        format!("the tunnel doesn't work on {}, so {RISK}", join_first(lacking, 2, ", "))
+    } else if view
+        .active_agents()
+        .filter_map(|(_, agent)| agent.forwarding())
+        .any(DsrStatus::moves_break_connections)
+    {
+        format!("its nodes are in several subnets, so {RISK}. The chart value lbnodeagent.rackTunnel needs working DSR")
+    } else {
+        format!("its nodes are in several subnets, so {RISK}. Set the chart value lbnodeagent.rackTunnel: true")
+    };
+    facts.add("forwarding", text);
 }
 
 /// Adds a fact for each port that nodes leave to kube-proxy, and returns those nodes.

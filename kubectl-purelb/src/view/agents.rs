@@ -82,6 +82,15 @@ impl AgentView<'_> {
         self.status?.forwarding.as_ref()
     }
 
+    pub(crate) fn has_tunnel(&self) -> bool {
+        self.forwarding().is_some_and(|status| status.tunnel)
+    }
+
+    pub(crate) fn has_working_tunnel(&self) -> bool {
+        let mut problems = self.status.into_iter().flat_map(|status| &status.problems);
+        self.has_tunnel() && !problems.any(|it| it.known_reason() == Some(crds::problem::ProblemReason::Tunnel))
+    }
+
     pub(crate) fn routing_daemon(&self) -> Option<&RoutingDaemon> {
         self.status?.routing_daemon.as_ref()
     }

@@ -207,7 +207,7 @@ impl ClusterView<'_> {
     }
 
     /// Returns a predicate for routed VIPs. It is true if `node` is one of the VIP's next hops, and the next hops are
-    /// in different subnets.
+    /// in different subnets that no working tunnel joins.
     pub(crate) fn advertises_across_subnets(&self, node: &str) -> impl Fn(IpAddr) -> bool {
         let candidates: BTreeMap<&str, CandidateNode> = self
             .routing_agents()
@@ -219,7 +219,24 @@ impl ClusterView<'_> {
             let next_hops = plan::select_next_hops(holders.collect());
             candidates.get(node).is_some_and(|own| next_hops.contains(&own))
                 && plan::spans_subnets(&next_hops, Family::of(ip))
+                && !self.agents_routing(ip).all(|(_, agent)| agent.has_working_tunnel())
         }
+    }
+
+    /// Returns the nodes that may advertise a routed VIP but have no working tunnel, or `None` if all those nodes share a
+    /// subnet. Nodes without Pods count, because a Pod can start there at any time.
+    pub(crate) fn nodes_without_tunnel(&self, ip: IpAddr) -> Option<Vec<&str>> {
+        let policy = plan::VipPolicy::of(self.api_cache.groups(), self.api_cache.managed_services(), ip);
+        let selected = self.active_agents().filter(|(name, _)| policy.selects(name));
+        let nodes: Vec<_> = selected
+            .map(|(name, agent)| (name, agent, to_candidate(agent)))
+            .collect();
+
+        let next_hops = plan::select_next_hops(nodes.iter().map(|(.., node)| node).collect());
+        let lacking = nodes
+            .iter()
+            .filter(|(_, agent, node)| !agent.has_working_tunnel() && next_hops.contains(&node));
+        plan::spans_subnets(&next_hops, Family::of(ip)).then(|| lacking.map(|(name, ..)| *name).collect())
     }
 
     /// For each address, the node that takes over if its owner fails.

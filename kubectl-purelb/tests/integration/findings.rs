@@ -312,6 +312,12 @@ fn node_faults_get_findings() {
             "UDP port 7935",
         ),
         (
+            "a broken tunnel",
+            |cluster| agent_status(cluster, 0).problems = vec![ProblemReason::Tunnel.with_message("doesn't reach b")],
+            "PLB233",
+            "doesn't reach b",
+        ),
+        (
             "a closed port in other words",
             |cluster| agent_status(cluster, 0).problems = vec![ProblemReason::ClosedPort.with_message("any wording")],
             "PLB213",

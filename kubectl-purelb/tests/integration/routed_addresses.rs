@@ -490,3 +490,33 @@ fn drain_warns_if_next_hops_span_subnets() {
         assert_eq!(warning.is_some(), expected, "{address_of_c}, {daemons:?}: {warning:?}");
     }
 }
+
+#[test]
+fn explain_and_drain_know_whether_a_tunnel_joins_the_subnets() {
+    let mut cluster = cluster_with_group(&routed_group(", aggregation: /32", ""));
+    assert!(!explain_web(&cluster).contains("subnets"));
+
+    // Only node a has a Pod, but the first one on node c would move connections.
+    agent_status(&mut cluster, 2).interfaces[0].subnets = vec!["10.1.0.103/16".into()];
+    assert!(explain_web(&cluster).contains("lbnodeagent.rackTunnel"));
+
+    cluster.services[0].spec.as_mut().unwrap().external_traffic_policy = None;
+    let check = |cluster: &ClusterSnapshot, text: &str, warns: bool| {
+        let output = explain_web(cluster);
+        assert!(output.contains(text) && !output.contains("rackTunnel"), "{output}");
+        let warning = drain::broken_connections_warning(&ClusterView::new(cluster), "a");
+        assert_eq!(warning.is_some(), warns, "{warning:?}");
+    };
+    let with_tunnel = DsrStatus {
+        tunnel: true,
+        ..DsrStatus::active()
+    };
+    for index in 0..2 {
+        agent_status(&mut cluster, index).forwarding = Some(with_tunnel.clone());
+    }
+    check(&cluster, "the tunnel doesn't work on c,", true);
+    agent_status(&mut cluster, 2).forwarding = Some(with_tunnel);
+    check(&cluster, "open connections survive", false);
+    agent_status(&mut cluster, 1).problems = vec![crds::problem::ProblemReason::Tunnel.with_message("blocked")];
+    check(&cluster, "the tunnel doesn't work on b,", true);
+}

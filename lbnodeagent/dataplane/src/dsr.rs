@@ -33,9 +33,11 @@ pub mod lease;
 pub mod nft;
 pub mod peers;
 pub mod port_backends;
+mod probe_packet;
 mod rules;
 pub mod sets;
 pub mod slots;
+pub mod tunnel;
 mod vip_table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +59,8 @@ use self::peers::{DsrNodes, DsrPeer, MAX_PEERS, PeerList};
 use self::port_backends::PortWithBackends;
 pub(crate) use self::rules::probe_source;
 use self::slots::BackendNodes;
+use self::tunnel::addresses::is_next_hop;
+use self::tunnel::{TunnelChange, TunnelPaths, TunnelPlanner};
 use self::vip_table::VipTable;
 pub use self::vip_table::{ForwardedPort, ForwardedVip};
 use crate::table_writer::WriteMode;
@@ -132,6 +136,8 @@ pub struct PeerReachability {
     /// those clients, and doesn't forward their connections. Any change to this struct, including this count, clears
     /// that set.
     pub client_retries: u64,
+    /// The peers behind the tunnel. `None` unless the tunnel is enabled.
+    pub tunnel: Option<TunnelPaths>,
 }
 
 /// The result of a periodic check.
@@ -145,6 +151,8 @@ pub struct DsrCheckResult {
     pub marks: BTreeMap<Family, u32>,
     /// See [`nft::read_fallback_answers`].
     pub fallback_answers: BTreeMap<SocketAddr, BTreeSet<IpAddr>>,
+    /// See [`tunnel::filter_probe::run`].
+    pub filter_probes: BTreeMap<Family, bool>,
 }
 
 #[derive(Debug)]
@@ -172,6 +180,8 @@ pub struct DsrPlanner {
     pub peers: PeerList,
     /// This node's bridges.
     pub bridges: LocalBridges,
+    /// The nodes in other subnets.
+    pub tunnel: TunnelPlanner,
     vips: VipTable,
     health: DsrHealth,
     agentless_probes: AgentlessProbes,
@@ -232,11 +242,41 @@ impl DsrPlanner {
     pub fn clear(&mut self) {
         self.is_synced = true;
         self.vips.clear();
+        self.tunnel.set_local(None, None);
     }
 
     /// Describes an exceeded limit that affects only some VIPs, unlike those of [`Self::has_room`].
     pub fn exceeded_limit(&self) -> Option<String> {
         self.vips.exceeded_limit()
+    }
+
+    /// Describes the limit on peers, if it leaves out some of those behind the tunnel.
+    pub fn exceeded_tunnel_limit(&self) -> Option<String> {
+        let families = self.tunnel.is_enabled().then(|| self.vips.routed_families())?;
+        self.tunnel.exceeded_limit(&self.peers, &families)
+    }
+
+    pub fn tunnel_faults(&self) -> Vec<String> {
+        self.tunnel.describe_faults(&self.peers)
+    }
+
+    /// Records that a VIP's Pods have changed. Its ports don't show a change in another subnet, but routers may still
+    /// redistribute its flows.
+    pub fn record_pod_change(&mut self, now: Uptime, vip: IpAddr) {
+        if self.tunnel.is_enabled() {
+            self.vips.record_far_change(now, vip);
+        }
+    }
+
+    pub fn set_tunnel_refused(&mut self, is_refused: bool) {
+        self.are_peers_stale |= self.tunnel.set_refused(is_refused);
+    }
+
+    /// Returns the next change for the tunnel's link and guard, if one is needed. The previous agent's stay until the VIPs
+    /// are known.
+    pub fn next_tunnel_change(&mut self, mode: WriteMode) -> Option<TunnelChange> {
+        self.is_synced
+            .then(|| self.tunnel.next_change(mode, self.vips.addresses()))?
     }
 
     /// Whether all ports, their backends and all peers fit within the table's limits.
@@ -333,17 +373,25 @@ impl DsrPlanner {
                 let target = failed_target.or(target_for(&hop))?;
                 Some(HopProbe { hop, target })
             });
-        probes.collect()
+        let mut probes: Vec<HopProbe> = probes.collect();
+
+        if self.tunnel.is_enabled() {
+            probes.extend(self.tunnel.due_probes(now, &self.peers, &self.vips.routed_families()));
+        }
+        probes
     }
 
     /// Records the result of a periodic check. Returns how much each counter has increased since the previous check.
     pub fn finish_check(&mut self, now: Uptime, check: &DsrCheckResult) -> CounterValues {
         self.are_peers_stale |= !check.probes.is_empty();
         for (probe, result) in check.probes.iter().copied() {
-            if !self.agentless_probes.record(now, probe.hop, result) {
+            if is_next_hop(probe.target.ip()) {
+                self.tunnel.record_probe(probe.hop, result);
+            } else if !self.agentless_probes.record(now, probe.hop, result) {
                 self.health.record_probe(now, probe, result);
             }
         }
+        self.tunnel.record_filter_probes(&check.filter_probes);
 
         // After a boot, kube-proxy may write a family's rules after the agent has written its table.
         let new_marks = check
@@ -409,7 +457,8 @@ impl DsrPlanner {
 
         let is_full_sync = mode != WriteMode::Update;
         let slot_rewrite = std::mem::take(&mut self.slot_rewrite);
-        self.are_peers_stale |= self.peers.take_changed() || slot_rewrite == SlotRewrite::Due;
+        self.are_peers_stale |=
+            self.peers.take_changed() | self.tunnel.take_changed() || slot_rewrite == SlotRewrite::Due;
         let has_new_mark = !self.new_marks.is_empty();
         let applied = self
             .last_applied
@@ -434,7 +483,8 @@ impl DsrPlanner {
         let have_peers_changed =
             have_nodes_changed || previous.as_ref().is_some_and(|previous| previous.paths != paths);
 
-        if have_nodes_changed {
+        let previous_far = previous.as_ref().and_then(|previous| previous.paths.tunnel.as_ref());
+        if have_nodes_changed || previous_far.map(|it| &it.peers) != paths.tunnel.as_ref().map(|it| &it.peers) {
             self.vips.record_next_hop_change(now);
         }
         if nodes.peers.iter().any(|peer| peer.node.is_leaving && !peer.seems_dead) {
@@ -478,6 +528,9 @@ impl DsrPlanner {
         });
 
         let has_vips = !update.added.is_empty() || !update.removed.is_empty();
+        if has_vips || is_full_sync {
+            self.tunnel.record_vip_change();
+        }
         let has_backends = update.replaces_backends || !update.backends.is_empty();
         (has_vips || has_backends || have_peers_changed || has_host_changed).then_some(update)
     }
@@ -490,6 +543,7 @@ impl DsrPlanner {
             returned: self.find_returned_hops(nodes),
             has_failed: self.failure().is_some(),
             client_retries: self.health.client_retries(),
+            tunnel: self.tunnel.paths(&self.peers, || self.vips.has_routed_udp()),
             verified,
         }
     }

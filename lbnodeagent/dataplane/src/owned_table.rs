@@ -26,6 +26,9 @@ pub enum OwnedTable {
     /// routes and routing rules that use these marks are treated as part of this table.
     #[strum(serialize = "purelb-replies")]
     ReturnRouting,
+    /// Guards the tunnel between racks. The tunnel's links are treated as part of this table.
+    #[strum(serialize = "purelb-tunnel")]
+    Tunnel,
 }
 
 /// An inexpensive summary of a table's state in the kernel. It changes if another program deletes or flushes the table,
@@ -52,11 +55,11 @@ impl TableFingerprint {
 impl OwnedTable {
     /// How long the table's set elements stay in the kernel unless the agent renews them. If the agent stops, the
     /// timeout keeps the table from applying outdated Service data forever. Nothing expires in the `ReturnRouting`
-    /// table, which has no per-Service elements, or in the `Ports` table, which must last as long as the VIPs. Their
-    /// periodic renewal only undoes other programs' edits.
+    /// table, which has no per-Service elements, or in the `Ports` and `Tunnel` tables, which must outlast the agent.
+    /// Their periodic renewal only undoes other programs' edits.
     pub const fn element_timeout(self) -> Duration {
         match self {
-            Self::Dsr | Self::Ports | Self::ReturnRouting => Duration::from_mins(15),
+            Self::Dsr | Self::Ports | Self::ReturnRouting | Self::Tunnel => Duration::from_mins(15),
             Self::Bypass => Duration::from_mins(1),
         }
     }
@@ -64,7 +67,7 @@ impl OwnedTable {
     /// The chain whose rule count goes into the [`TableFingerprint`]. In an intact table, this chain is never empty.
     const fn checked_chain(self) -> &'static str {
         match self {
-            Self::Dsr | Self::Ports | Self::ReturnRouting => "prerouting",
+            Self::Dsr | Self::Ports | Self::ReturnRouting | Self::Tunnel => "prerouting",
             Self::Bypass => "forward",
         }
     }

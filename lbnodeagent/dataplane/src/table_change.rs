@@ -6,6 +6,7 @@ use std::io;
 use crds::Family;
 
 use crate::dsr::TableUpdate;
+use crate::dsr::tunnel::TunnelChange;
 use crate::host_reader::is_conntrack_active;
 use crate::kube_proxy::masquerade_mark;
 use crate::owned_table::{OwnedTable, TableFingerprint};
@@ -22,10 +23,11 @@ pub enum TableChange {
     Ports(FilterChange),
     Bypass(BypassTableUpdate),
     ReturnRouting(ReturnRouting, RoutingSettings),
+    Tunnel(TunnelChange),
     /// The agent is stopping, so kube-proxy must choose the Pods from now on. The DSR rules trust the agent's Pod lists
     /// only while its lease is valid.
     RevokeLease,
-    /// The agent is being uninstalled, so DSR and the bypass must stop affecting new connections.
+    /// The agent is being uninstalled, so DSR and the bypass must stop affecting new connections, and the tunnel must go.
     Uninstall,
 }
 
@@ -34,6 +36,7 @@ impl TableChange {
         match self {
             Self::Dsr(_) | Self::RevokeLease | Self::Uninstall => OwnedTable::Dsr,
             Self::Ports(_) => OwnedTable::Ports,
+            Self::Tunnel(_) => OwnedTable::Tunnel,
             Self::Bypass(_) => OwnedTable::Bypass,
             Self::ReturnRouting(..) => OwnedTable::ReturnRouting,
         }
@@ -57,10 +60,17 @@ impl TableChange {
             Self::Ports(change) => drops.apply_change(&change).map(|()| change.replaced_families()),
             Self::Bypass(update) => update.apply(timeout).map(Some),
             Self::ReturnRouting(routing, settings) => routing.apply(settings).map(Some),
+            // This also runs on kernels that can't list tables, so the result isn't verified.
+            Self::Tunnel(change) if change.desired.is_none() => {
+                let removed = |_| WriteOutcome::Written(Some(TableFingerprint::default()));
+                return change.apply().map_or_else(WriteOutcome::Refused, removed);
+            }
+            Self::Tunnel(change) => change.apply(),
             Self::RevokeLease => dsr::nft::revoke_lease().map(|()| None),
             Self::Uninstall => dsr::nft::ignore_new_flows()
                 .and(OwnedTable::Bypass.delete())
-                .map(|()| None),
+                .and(TunnelChange::default().apply())
+                .map(|_| None),
         };
 
         let fingerprint = replaced.and_then(|families| families.map(|families| verify(table, &families)).transpose());
@@ -69,13 +79,17 @@ impl TableChange {
 }
 
 /// Reads a table's fingerprint. For the `ReturnRouting` table, the number of reply routes, routing rules and sysctls is
-/// added to the rule count, so that the fingerprint also changes if any of them is lost.
+/// added to the rule count, so that the fingerprint also changes if any of them is lost. The `Tunnel` table
+/// includes its links in the same way.
 pub fn read_fingerprint(table: OwnedTable) -> io::Result<TableFingerprint> {
     let mut fingerprint = table.read_fingerprint()?;
     if table == OwnedTable::ReturnRouting {
         for (family, _, _, rules) in &mut fingerprint.0 {
             *rules += return_routing::count_entries(*family)?;
         }
+    }
+    if let (OwnedTable::Tunnel, Some((.., rules))) = (table, fingerprint.0.first_mut()) {
+        *rules += dsr::tunnel::link::read_digest()?;
     }
     Ok(fingerprint)
 }
@@ -90,10 +104,14 @@ fn verify(table: OwnedTable, families: &BTreeSet<Family>) -> io::Result<TableFin
 
 /// Handles a failed write. The `Ports` and `Bypass` tables are deleted, because an outdated port filter would block new
 /// Service ports, and an outdated bypass would avoid Pods that have recovered. The `Dsr` and `ReturnRouting` tables are
-/// kept, because open connections depend on them.
+/// kept, because open connections depend on them. The tunnel is removed, because its port must not stay open
+/// without its guard.
 fn clean_up(table: OwnedTable, error: io::Error) -> WriteOutcome {
     if matches!(table, OwnedTable::Ports | OwnedTable::Bypass) {
         let _ = table.delete();
+    }
+    if table == OwnedTable::Tunnel {
+        let _ = TunnelChange::default().apply();
     }
     WriteOutcome::Refused(error)
 }

@@ -109,6 +109,7 @@ fn members_exchange_metadata() {
             advertises_nothing: true,
             advertises_all: true,
             has_outdated_view: true,
+            has_tunnel: true,
             health: std::collections::BTreeMap::new(),
             is_leaving: true,
             keeps_addresses: true,

@@ -55,6 +55,8 @@ pub struct AgentSettings {
     pub arp_burst_rate: u32,
     /// Whether DSR is enabled, so that packets are forwarded to the node that serves their connection.
     pub is_dsr_enabled: bool,
+    /// Whether DSR finds the open connections of routed VIPs in other subnets too.
+    pub is_tunnel_enabled: bool,
     /// How long a node must be dead before open connections to its Pods are reset. 0 disables resets, and `None`
     /// selects the default.
     pub reset_after_seconds: Option<u16>,
@@ -328,6 +330,7 @@ impl Context {
             takeover_delay: None,
             arp_burst_rate: 0,
             is_dsr_enabled: false,
+            is_tunnel_enabled: false,
             reset_after_seconds: Some(0),
             proxy_port: None,
             return_routing: dataplane::return_routing::RoutingSettings::DEFAULT,

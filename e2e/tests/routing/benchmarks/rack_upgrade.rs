@@ -1,4 +1,5 @@
 //! `helm upgrade` replaces all agents and routing daemons in two racks, on real kubelets, while connections are open.
+//! The tunnel is off, so that the result shows what graceful restart does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,8 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
 /// Another log level replaces all Pods, as another image does.
 async fn roll_out(lab: &Lab, daemon: &str, is_graceful: bool, log_level: &str) -> Result<()> {
     let values = std::fs::read_to_string(VALUES_FILE)?
+        .replace("rackTunnel: true", "rackTunnel: false")
+        .replace("bfd: true, ", "")
         .replace("bird:", &format!("logLevel: {log_level}\n{daemon}:"))
         .replace("gracefulRestart: true", &format!("gracefulRestart: {is_graceful}"));
     let path = "/run/lab/racks.yaml";

@@ -15,7 +15,7 @@ use super::other_balancers::session_hint;
 use crate::cluster::subject::Subject;
 use crate::finding::codes::{
     FindingCode, PLB122, PLB201, PLB202, PLB203, PLB204, PLB205, PLB206, PLB207, PLB208, PLB209, PLB210, PLB211,
-    PLB212, PLB213, PLB214, PLB215, PLB216, PLB219, PLB220, PLB222, PLB223, PLB224, PLB228, PLB231, PLB232,
+    PLB212, PLB213, PLB214, PLB215, PLB216, PLB219, PLB220, PLB222, PLB223, PLB224, PLB228, PLB231, PLB232, PLB233,
 };
 use crate::finding::model::{Finding, Scope};
 use crate::output::render::{describe_dsr, join_first};
@@ -243,6 +243,7 @@ fn check_reported_problems(view: &ClusterView<'_>) -> Vec<Finding> {
             let (code, scope) = match problem.known_reason() {
                 Some(ProblemReason::CannotServe) => (PLB224, demoted_subnets(name, agent).unwrap_or(data_path)),
                 Some(ProblemReason::ClosedPort) => (PLB213, data_path),
+                Some(ProblemReason::Tunnel) => (PLB233, data_path),
                 Some(ProblemReason::KubeProxy) => (PLB214, data_path),
                 Some(ProblemReason::Calico | ProblemReason::NodeAddress) => (PLB222, data_path),
                 Some(ProblemReason::OpenPorts) => (PLB219, data_path),

@@ -327,6 +327,10 @@ codes! {
         "Part of its labels, addresses, subnets or Pods is ignored."
         "The `PROBLEM` column of `kubectl get lbnodes -n purelb`"
         "Stay within the [limits](limits.md).";
+    PLB233 Warning [] "the tunnel between racks does not work"
+        "New connections work, but open ones can break when routers move them to another rack."
+        "The `PROBLEM` column of `kubectl get lbnodes -n purelb`"
+        "Follow the message. See [racks](racks.md#if-the-tunnel-is-broken).";
 
     // ServiceGroups.
     PLB301 Error [NoAddress, NotAnnounced] "no node has the subnet of a local group"

@@ -43,7 +43,9 @@ impl AgentlessProbes {
         };
         match result {
             Err(ProbeFault::Dropped | ProbeFault::DscpRewritten) => state.misses = state.misses.saturating_add(1),
-            Ok(()) | Err(ProbeFault::StatefulFirewall) => (state.misses, state.due_at) = (0, now + PROBE_INTERVAL),
+            Ok(()) | Err(ProbeFault::StatefulFirewall | ProbeFault::LargePacketDropped) => {
+                (state.misses, state.due_at) = (0, now + PROBE_INTERVAL);
+            }
         }
         true
     }

@@ -97,6 +97,8 @@ pub enum ProbeFault {
     StatefulFirewall,
     /// The packets came back, but the network had changed their DSCP.
     DscpRewritten,
+    /// Only the small packet came back through the tunnel.
+    LargePacketDropped,
 }
 
 /// Why a node has stopped forwarding new connections in Auto mode.

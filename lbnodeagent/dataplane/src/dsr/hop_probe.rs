@@ -6,6 +6,8 @@
 //!
 //! No SYN-ACK is sent between the SYN and the ACK. A real forwarded connection looks the same to a firewall between the
 //! nodes, because the replies go directly to the client.
+//!
+//! No firewall sees the packets inside the tunnel, so the ACK has another job there: it is a full-size packet.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,17 +16,16 @@ use std::time::Duration;
 
 use crds::Family;
 use linux::neighbor::NeighborAnnouncer;
-use linux::neighbor::frame::internet_checksum;
 use linux::netfilter::expr::{LOOPBACK_IFINDEX, TCP_ACK, TCP_SYN};
-use linux::netfilter::table::{address_bytes, ether_type, port_key};
-use linux::netfilter::uapi::IPPROTO_TCP;
-use linux::tcp::tcp_segment;
+use linux::netfilter::table::port_key;
 use liveness::health::round::{FirewallReading, FirewallVerdict, HostQuery};
 
 use super::counters::FlowCounter;
 use super::health::{HopProbe, ProbeFault};
 use super::nft;
-use super::rules::{PROBE_TTL, probe_source};
+use super::probe_packet::ProbePacket;
+use super::rules::probe_source;
+use super::tunnel::addresses::is_next_hop;
 use crate::kube_proxy::masquerade_mark;
 
 /// How long each attempt waits for the packets to return. The next attempt resends the probes that haven't passed.
@@ -161,26 +162,21 @@ impl ProbePacketBuilder {
         match (echo(TCP_SYN), echo(TCP_ACK)) {
             (None, _) => Err(ProbeFault::Dropped),
             (Some(false), _) | (_, Some(false)) => Err(ProbeFault::DscpRewritten),
+            (Some(true), None) if is_next_hop(probe.target.ip()) => Err(ProbeFault::LargePacketDropped),
             (Some(true), None) => Err(ProbeFault::StatefulFirewall),
             (Some(true), Some(true)) => Ok(()),
         }
     }
 
     fn build_frame(&self, target: SocketAddr, peer: u32, link: u32, flags: u8) -> Vec<u8> {
-        let family = Family::of(target.ip());
-        let source = SocketAddr::new(probe_source(family), self.source_port);
-        let numbers = [peer, link].map(u32::to_ne_bytes);
-        let segment = tcp_segment(source, target, numbers, flags, self.tcp_window(flags));
-
-        let addresses = [source.ip(), target.ip()].map(address_bytes).concat();
-        let header = match family {
-            Family::V4 => {
-                let start = [0x45, 0, 0, 40, 0, 0, 0x40, 0, PROBE_TTL, IPPROTO_TCP];
-                let sum = internet_checksum(&[&start[..], &addresses].concat());
-                [&start[..], &sum].concat()
-            }
-            Family::V6 => vec![0x60, 0, 0, 0, 0, 20, IPPROTO_TCP, PROBE_TTL],
+        let packet = ProbePacket {
+            source: SocketAddr::new(probe_source(Family::of(target.ip())), self.source_port),
+            target,
+            numbers: [peer, link],
+            flags,
+            window: self.tcp_window(flags),
+            is_full_size: flags == TCP_ACK && is_next_hop(target.ip()),
         };
-        [&[0; 12][..], &ether_type(family), &header, &addresses, &segment].concat()
+        packet.to_frame([[0; 6]; 2])
     }
 }

@@ -5,6 +5,7 @@
 mod golden;
 #[cfg(test)]
 mod listing;
+mod tunnel_sets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,6 +25,7 @@ use super::kernel_support::{CopyMethod, copy_method, find_refusal_cause};
 use super::peers::DsrPeer;
 use super::rules::ChainWriter;
 use super::sets::*;
+use super::tunnel::addresses::is_next_hop;
 use super::{ForwardedPort, ForwardedVip, TableUpdate, slots};
 use crate::owned_table::OwnedTable;
 
@@ -136,7 +138,11 @@ fn encode_update(
                     table.add_counter(&mut batch, LAYOUT_VERSION_COUNTER);
                 }
                 add_sets_and_chains(table, timeout, &mut batch);
-                ChainWriter::new(table, &mut batch).write_fixed_chains();
+                let has_tunnel = update.paths.tunnel.is_some();
+                for (set, id) in tunnel_set_specs(table).into_iter().zip(100..).filter(|_| has_tunnel) {
+                    table.add_set(&mut batch, id, set);
+                }
+                ChainWriter::new(table, &mut batch).write_fixed_chains(has_tunnel);
                 write_elements(table, update, mark, methods(family), true, &mut batch);
             }
         }
@@ -156,7 +162,12 @@ pub fn revoke_lease() -> io::Result<()> {
 /// Makes the table ignore all new flows, including those that it would normally still forward while no agent is
 /// running.
 pub fn ignore_new_flows() -> io::Result<()> {
-    change_existing_tables(|table, batch| ChainWriter::new(table, batch).write_uninstalled_chain())
+    change_existing_tables(|table, batch| {
+        ChainWriter::new(table, batch).write_uninstalled_chain();
+        if tunnel_sets::forget_peers(table, batch) && matches!(copy_method(table.family), Some(CopyMethod::Tee)) {
+            ChainWriter::new(table, batch).write_tee_chains(&read_peers(), None);
+        }
+    })
 }
 
 /// Applies `change` to each IP family's table, if that table exists. If an earlier release wrote the table, any missing
@@ -192,7 +203,7 @@ pub(super) fn read_counters(family: Family) -> Option<CounterValues> {
 }
 
 /// Reads the live peers from the kernel's table, which doesn't store their names. Any set that can't be read is treated
-/// as empty.
+/// as empty. Of the tunnel, only the peers' MAC addresses are read.
 pub fn read_peers() -> Vec<DsrPeer> {
     let mut peers: BTreeMap<Vec<u8>, DsrPeer> = BTreeMap::new();
     for family in read_all_counters().into_keys() {
@@ -206,8 +217,8 @@ pub fn read_peers() -> Vec<DsrPeer> {
                 && let Some(peer) = peers.get_mut(number)
             {
                 let key = (u32::from_ne_bytes(*link), family);
-                peer.addresses
-                    .extend(address.and_then(parse_address).map(|ip| (key, ip)));
+                let address = address.and_then(parse_address).filter(|ip| !is_next_hop(*ip));
+                peer.addresses.extend(address.map(|ip| (key, ip)));
             }
         });
         let _ = table.read_elements(PEERS_BY_MAC_MAP, |mac, number| {
@@ -304,6 +315,12 @@ fn write_elements(
             table.add_elements(batch, set, elements);
         }
     }
+    if let Some(tunnel) = &update.paths.tunnel {
+        tunnel_sets::write_routed_vips(table, update, is_full_sync, batch);
+        if is_full_sync || update.have_peers_changed {
+            tunnel_sets::write_peers(table, update, tunnel, batch);
+        }
+    }
 
     if is_full_sync || update.have_bridges_changed {
         let bridges = &update.bridges;
@@ -332,7 +349,9 @@ fn write_elements(
     let mut chains = ChainWriter::new(table, batch);
     match method {
         CopyMethod::Dup if is_full_sync => chains.write_dup_chains(),
-        CopyMethod::Tee if is_full_sync || update.have_peers_changed => chains.write_tee_chains(&update.nodes.peers),
+        CopyMethod::Tee if is_full_sync || update.have_peers_changed => {
+            chains.write_tee_chains(&update.nodes.peers, update.paths.tunnel.as_ref());
+        }
         CopyMethod::Dup | CopyMethod::Tee => {}
     }
     if is_full_sync || !update.backends.is_empty() {

@@ -49,7 +49,7 @@ pub struct DeadPeerTimeouts {
     /// connection to those ports, so all of their clients are waiting.
     pause: Duration,
     /// The timeout for ports that use DSR. When it expires, the node is removed from the peers.
-    removal: Duration,
+    pub(super) removal: Duration,
 }
 
 impl DeadPeerTimeouts {
@@ -98,6 +98,11 @@ impl BackendNode {
             is_excluded: false,
             is_leaving: false,
         }
+    }
+
+    /// The node's [peer number](DsrPeer::number), unless another node has it.
+    pub(super) fn first_number(&self) -> u32 {
+        u32::try_from(self.seed >> 33).unwrap_or(0) + 1
     }
 }
 
@@ -348,7 +353,7 @@ impl PeerList {
     }
 
     fn next_free_number(&self, node: &BackendNode) -> u32 {
-        let first = u32::try_from(node.seed >> 33).unwrap_or(0) + 1;
+        let first = node.first_number();
         let is_free = |number: &u32| self.entries.values().all(|entry| entry.peer.number != *number);
         (first..=u32::MAX).find(is_free).unwrap_or(first)
     }

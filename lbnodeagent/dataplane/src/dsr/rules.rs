@@ -70,9 +70,8 @@ use strum::IntoEnumIterator;
 
 use super::chains::Chain;
 use super::counters::FlowCounter;
+use super::probe_packet::PROBE_TTL;
 
-/// The initial TTL of a probe. Each node that transmits the probe, including its sender, decrements the TTL.
-pub(super) const PROBE_TTL: u8 = 64;
 /// The destination port of the packet with which the agent renews the [`lease`] that marks the table as up to date. No
 /// Service can use port 0, so a probe is never mistaken for a renewal.
 pub(super) const LEASE_PORT: u16 = 0;
@@ -81,11 +80,17 @@ pub(super) const LEASE_PORT: u16 = 0;
 pub(super) struct ChainWriter<'a> {
     table: NftTable,
     batch: &'a mut NftBatch,
+    /// Whether routed VIPs have their own order of flow queries, which includes the peers behind the tunnel.
+    has_tunnel: bool,
 }
 
 impl<'a> ChainWriter<'a> {
     pub(super) const fn new(table: NftTable, batch: &'a mut NftBatch) -> Self {
-        Self { table, batch }
+        Self {
+            table,
+            batch,
+            has_tunnel: false,
+        }
     }
 
     pub(super) fn create_chains(&mut self) {
@@ -95,7 +100,8 @@ impl<'a> ChainWriter<'a> {
     }
 
     /// Writes the chains that do not depend on Services.
-    pub(super) fn write_fixed_chains(&mut self) {
+    pub(super) fn write_fixed_chains(&mut self, has_tunnel: bool) {
+        self.has_tunnel = has_tunnel;
         self.write_lease_chain();
         self.write_bridged_frame_chains();
         self.write_copy_check();

@@ -60,6 +60,13 @@ pub(super) const LOCAL_MACS_SET: &str = "local-macs";
 /// The MAC addresses from which this node forwards packets. They identify its own frames if a switch floods them back.
 pub(super) const SOURCE_MACS_SET: &str = "source-macs";
 
+// Sets that the agent writes only if the tunnel is enabled.
+
+/// The VIPs in [`VIPS_SET`] whose flows may be in another subnet.
+pub(super) const ROUTED_VIPS_SET: &str = "routed";
+/// Like [`NEXT_PEER_MAP`], for the VIPs in [`ROUTED_VIPS_SET`]. It includes the peers behind the tunnel.
+pub(super) const NEXT_ROUTED_MAP: &str = "next-routed";
+
 // Sets that the rules update as packets pass.
 
 /// Maps a forwarded flow to its peer.
@@ -283,6 +290,13 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 54]
         dynamic_set(FALLBACK_ANSWERS_SET, port_and_pod, None, FALLBACK_ANSWER_TIMEOUT),
         dynamic_set(PROBE_ECHOES_MAP, echo, Some(number), SEARCH_TIMEOUT),
         dynamic_set(LEASE_SET, Type::ETHER_TYPE, None, LEASE_TIMEOUT).with_dynamic_size(MAX_LEASE_ELEMENTS),
+    ]
+}
+
+pub(super) const fn tunnel_set_specs(table: NftTable) -> [SetSpec; 2] {
+    [
+        SetSpec::new(ROUTED_VIPS_SET, table.address_type(), None),
+        SetSpec::new(NEXT_ROUTED_MAP, NftDataType::CLASS_ID, Some(NftDataType::CLASS_ID)),
     ]
 }
 

@@ -1,3 +1,5 @@
+mod tunnel;
+
 use std::sync::LazyLock;
 
 use decisions::endpoint_slice::{self, NodeNameHash, TCP, UDP};

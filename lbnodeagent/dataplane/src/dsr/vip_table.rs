@@ -289,6 +289,27 @@ impl VipTable {
         self.vips.contains_key(&ip)
     }
 
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.vips.keys().copied()
+    }
+
+    pub(super) fn routed_families(&self) -> BTreeSet<Family> {
+        let routed = self.vips.iter().filter(|(_, vip)| vip.is_routed);
+        routed.map(|(ip, _)| Family::of(*ip)).collect()
+    }
+
+    /// Records that a VIP's next hops may have changed in another subnet.
+    pub(super) fn record_far_change(&mut self, now: Uptime, ip: IpAddr) {
+        if self.vips.get(&ip).is_some_and(ForwardedVip::has_routed_udp) {
+            self.record_takeover(now, ip, None);
+        }
+    }
+
+    /// Whether a routed VIP's peers can be queried about new UDP flows.
+    pub(super) fn has_routed_udp(&self) -> bool {
+        self.has_mode(DsrMode::Always) && self.vips.values().any(ForwardedVip::has_routed_udp)
+    }
+
     pub(super) fn has_moves(&self) -> bool {
         !self.move_deadlines.is_empty()
     }

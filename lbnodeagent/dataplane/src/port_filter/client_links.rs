@@ -69,6 +69,7 @@ mod tests {
             ("bridge", Some("172.17.0.1/16"), None, false),
             ("veth", Some("fe80::1/64"), Some(10), false),
             ("veth", Some("10.1.0.1/32"), None, false),
+            ("vxlan", Some("169.254.80.1/20"), None, true),
             ("netkit", None, None, false),
             ("openvswitch", Some("10.244.1.1/24"), None, false),
         ];

@@ -1,5 +1,6 @@
 //! The tables that the tests write.
 
+use dataplane::dsr::tunnel::TunnelPaths;
 use linux::kernel::KernelClient;
 
 use super::*;
@@ -16,6 +17,7 @@ pub(super) struct DesiredTable {
     pub(super) unreachable: BTreeSet<u32>,
     pub(super) returned: BTreeSet<PeerHop>,
     pub(super) bridges: LocalBridges,
+    pub(super) tunnel: Option<TunnelPaths>,
 }
 
 impl DesiredTable {
@@ -87,6 +89,7 @@ pub(super) fn apply_table(
             verified: verified.collect(),
             unreachable: desired.unreachable.clone(),
             returned: desired.returned.clone(),
+            tunnel: desired.tunnel.clone(),
             search_order: peers.iter().map(|peer| peer.number).collect(),
             ..PeerReachability::default()
         },
@@ -174,6 +177,7 @@ pub(super) fn table_with_peers(count: u8, pods: &[u8]) -> DesiredTable {
         unreachable: BTreeSet::new(),
         returned: BTreeSet::new(),
         bridges: read_bridges(link),
+        tunnel: None,
     }
 }
 

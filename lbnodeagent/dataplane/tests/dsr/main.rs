@@ -22,6 +22,7 @@ mod load;
 mod loops;
 mod new_flows;
 mod probes;
+mod racks;
 mod random_networks;
 mod repeated_syns;
 mod search;
@@ -33,6 +34,7 @@ mod table_updates;
 mod test_host;
 mod test_network;
 mod test_node;
+mod tunnel;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, TcpListener, UdpSocket};

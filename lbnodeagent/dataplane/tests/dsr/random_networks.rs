@@ -9,7 +9,7 @@ use proptest::sample::{select, subsequence};
 
 use super::*;
 
-const DEFAULT_NETWORKS: u32 = 36;
+const DEFAULT_NETWORKS: u32 = 48;
 const FLOWS_PER_NETWORK: usize = 80;
 const SIGNALS: [u8; 4] = [DSCP_QUERY, DSCP_HERE, DSCP_NOT_HERE, DSCP_RETURN];
 /// In a healthy network, a search costs two frames per node, and the way to it and to the Pod a few more.
@@ -31,6 +31,8 @@ struct NetworkSetup {
     holders: Vec<u8>,
     /// Whether other nodes reach the holders without the router, as with layer 2.
     are_vips_on_link: bool,
+    /// Each node's rack. If there are several, all nodes have the tunnel.
+    racks: [u8; 4],
 }
 
 /// Nodes disagree about all of this for a moment even in a healthy network.
@@ -60,6 +62,12 @@ enum NodeFault {
     ConsidersDead(u8),
     /// Its firewall drops or rejects the new TCP connections for its Pod.
     BlocksClients(&'static str),
+    /// Its agent doesn't know the tunnel, or has it turned off.
+    NoTunnel,
+    /// Its link has been deleted, so the packets for far peers follow the default route.
+    LostLink,
+    /// It takes its rack mates for far peers, but they reach it directly.
+    SeesNoRackMates,
 }
 
 #[derive(Clone, Debug)]
@@ -129,7 +137,8 @@ prop_compose! {
         holders in subsequence(&NODES, 1..=4),
         are_vips_on_link in weighted(0.3),
     ) -> NetworkSetup {
-        NetworkSetup { nodes, faults: Vec::new(), dscp_rewrite, switch_mode, bridged, holders, are_vips_on_link }
+        let (faults, racks) = (Vec::new(), [0; 4]);
+        NetworkSetup { nodes, faults, dscp_rewrite, switch_mode, bridged, holders, are_vips_on_link, racks }
     }
 }
 
@@ -174,8 +183,29 @@ prop_compose! {
     }
 }
 
-/// The kinds of networks take turns, so that every run has all of them.
+/// Puts the nodes into two to four racks. A network that already has faults also gets some in the tunnel.
+fn with_racks(setup: BoxedStrategy<NetworkSetup>) -> BoxedStrategy<NetworkSetup> {
+    let racks = select(&[[1, 1, 2, 2], [1, 2, 2, 2], [1, 2, 1, 3], [1, 2, 3, 4]]);
+    let fault = select(&[NodeFault::NoTunnel, NodeFault::LostLink, NodeFault::SeesNoRackMates]);
+    let combine = |(mut setup, racks, faults): (NetworkSetup, _, Vec<_>)| {
+        if !setup.faults.is_empty() {
+            setup.faults.extend(faults);
+        }
+        (setup.racks, setup.are_vips_on_link) = (racks, false);
+        setup
+    };
+    (setup, racks, vec((any_node(), fault), 0..=2))
+        .prop_map(combine)
+        .boxed()
+}
+
+/// The kinds of networks take turns, so that every run has all of them. Every fourth dozen has racks.
 fn network_setup(number: u32) -> BoxedStrategy<NetworkSetup> {
+    let setup = subnet_setup(number);
+    if number / 12 % 4 == 3 { with_racks(setup) } else { setup }
+}
+
+fn subnet_setup(number: u32) -> BoxedStrategy<NetworkSetup> {
     match number % 12 {
         0 | 4 | 8 => healthy_network().boxed(),
         1 | 7 => network_with_dead_node().boxed(),
@@ -269,6 +299,45 @@ impl NetworkSetup {
             || self.has_fault(peer, NodeFault::Down { is_noticed: true })
     }
 
+    fn has_racks(&self) -> bool {
+        self.racks != [0; 4]
+    }
+
+    /// The router sends each packet between racks a second time.
+    fn frames_per_message(&self) -> usize {
+        1 + usize::from(self.has_racks())
+    }
+
+    fn far_nodes(&self, node: u8) -> Vec<u8> {
+        let rack_of = |node: u8| self.racks[usize::from(node) - 1];
+        NODES
+            .into_iter()
+            .filter(|peer| rack_of(*peer) != rack_of(node))
+            .collect()
+    }
+
+    /// Creates the node's tunnel, if it has one, and writes its DSR table.
+    fn write_tables(&self, node: u8) {
+        let (mut table, mut far) = (self.table(node), self.far_nodes(node));
+        if !self.has_racks() || self.has_fault(node, NodeFault::NoTunnel) {
+            table
+                .nodes
+                .peers
+                .retain(|peer| !far.iter().any(|it| u32::from(*it) == peer.number));
+            return write_table(&table);
+        }
+
+        if self.has_fault(node, NodeFault::SeesNoRackMates) {
+            far = NODES.to_vec();
+        }
+        // Routed VIPs have no owner.
+        table = table.with_vips(|vip| vip.previous_owner = None);
+        write_table(&table.with_tunnel(node, &far, Family::V4));
+        if self.has_fault(node, NodeFault::LostLink) {
+            ip("link delete purelb-tunnel");
+        }
+    }
+
     fn table(&self, node: u8) -> DesiredTable {
         let setup = &self.nodes[usize::from(node) - 1];
         let mut peers = setup.search_order.clone();
@@ -291,6 +360,8 @@ impl NetworkSetup {
     fn apply(&self, network: &mut TestNetwork) {
         network.dscp_rewrite = self.dscp_rewrite;
         network.switch_mode = self.switch_mode;
+        network.racks = NODES.into_iter().zip(self.racks).collect();
+        network.max_frames = self.frames_per_message() * MAX_FRAMES;
         network.dead_nodes = NODES.into_iter().filter(|node| self.is_down(*node)).collect();
         network.route_vips_to(&self.holders);
         for (node, fault) in &self.faults {
@@ -313,11 +384,12 @@ impl NetworkSetup {
                 self.has_fault(node, NodeFault::RoutesPeersThroughRouter)
                     || self.has_fault(node, NodeFault::BehindRouter)
                     || self.has_fault(*peer, NodeFault::BehindRouter)
+                    || self.far_nodes(node).contains(peer)
             });
             network.route_through_router(node, &routed_peers);
 
             if self.has_table(node) {
-                network.on(node, || write_table(&self.table(node)));
+                network.on(node, || self.write_tables(node));
             }
             // The budget would hide a storm that the rules cause themselves.
             if self.has_table(node) && !self.multiplies_frames() {
@@ -355,15 +427,16 @@ fn find_violation(
 ) -> Option<&'static str> {
     let pods: BTreeSet<u8> = journey.deliveries.iter().map(|(node, _)| *node).collect();
     let is_leak = |(node, dscp): &(u8, u8)| SIGNALS.contains(dscp) && setup.has_table(*node);
+    let hops = setup.frames_per_message();
     let is_receiver_loop = || {
-        journey.frames < MAX_RECEIVER_LOOP_FRAMES
+        journey.frames < hops * MAX_RECEIVER_LOOP_FRAMES
             && journey.deliveries.is_empty()
             && network.count_receivers(packet) > 1
     };
 
-    if journey.frames > MAX_FRAMES && !setup.multiplies_frames() {
+    if journey.frames > network.max_frames && !setup.multiplies_frames() {
         Some("a loop or a storm")
-    } else if journey.frames > MAX_HEALTHY_FRAMES && setup.is_healthy() && !is_receiver_loop() {
+    } else if journey.frames > hops * MAX_HEALTHY_FRAMES && setup.is_healthy() && !is_receiver_loop() {
         Some("too many frames")
     } else if pods.len() < journey.deliveries.len() && setup.is_working() {
         Some("a duplicate")
@@ -397,7 +470,8 @@ struct SentPacket {
 
 /// Shows the other bridged nodes a client's frame for `receiver`, which they must neither serve nor forward.
 async fn flood_to_bystanders(network: &TestNetwork, setup: &NetworkSetup, receiver: u8, packet: ClientPacket) {
-    for &node in setup.bridged.iter().filter(|node| **node != receiver) {
+    let is_bystander = |node: &&u8| **node != receiver && !setup.far_nodes(receiver).contains(node);
+    for &node in setup.bridged.iter().filter(is_bystander) {
         let journey = network.send_to_mac(node, mac_of(receiver), packet).await;
         assert_eq!(journey.frames, 0, "node {node} has handled {packet:?}\non {setup:?}");
     }
@@ -477,9 +551,12 @@ async fn check_network(setup: NetworkSetup, mut flows: Vec<Flow>) {
         faults,
         switch_mode,
         bridged,
+        racks,
         ..
     } = setup;
-    println!("at most {most_frames} frames with {faults:?}, {switch_mode:?} and bridges on {bridged:?}");
+    println!(
+        "at most {most_frames} frames with {faults:?}, {switch_mode:?}, racks {racks:?} and bridges on {bridged:?}"
+    );
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Four nodes and a router, each with its own network stack. The test is the switch between them and each node's Pod, so
 //! it sees every frame and can end a loop.
 
+use dataplane::dsr::tunnel::addresses::TUNNEL_PORT;
 use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 
@@ -62,6 +63,8 @@ pub(super) struct TestNetwork {
     pub(super) source_macs: BTreeMap<u8, Mac>,
     pub(super) dscp_rewrite: DscpRewrite,
     pub(super) switch_mode: SwitchMode,
+    /// Each node's rack, beyond which no frame is flooded.
+    pub(super) racks: BTreeMap<u8, u8>,
     /// The nodes whose link is down.
     pub(super) dead_nodes: BTreeSet<u8>,
     pub(super) max_frames: usize,
@@ -93,6 +96,7 @@ impl TestNetwork {
             source_macs: BTreeMap::new(),
             dscp_rewrite: DscpRewrite::Nowhere,
             switch_mode: SwitchMode::Learning,
+            racks: BTreeMap::new(),
             dead_nodes: BTreeSet::new(),
             max_frames: MAX_FRAMES,
             hop_delay: Duration::ZERO,
@@ -238,7 +242,10 @@ impl TestNetwork {
         }
 
         journey.frames += 1;
-        let (destination, dscp, _) = summarize_frame(&frame);
+        let (mut destination, mut dscp, _) = summarize_frame(&frame);
+        if let Some((node, inner)) = decapsulate(&frame) {
+            (destination, dscp) = (mac_of(node), summarize_frame(inner).1);
+        }
         if port == host.port {
             if dscp == DSCP_QUERY || (packet.inner_protocol != 0 && dscp != DSCP_RETURN) {
                 *journey.queries.entry((sender, destination[5])).or_default() += 1;
@@ -280,7 +287,10 @@ impl TestNetwork {
             SwitchMode::Duplicating(copies) => copies,
             SwitchMode::Learning | SwitchMode::Flooding => 1,
         };
-        for (_, host) in live_hosts.filter(|(number, _)| is_addressee(number) || (floods && **number != sender)) {
+        let rack = self.racks.get(&sender).or(self.racks.get(&frame[5]));
+        let is_flooded =
+            |number: &u8| floods && *number != sender && (*number == ROUTER || self.racks.get(number) == rack);
+        for (_, host) in live_hosts.filter(|(number, _)| is_addressee(number) || is_flooded(number)) {
             for _ in 0..copies {
                 self.transmit(host.port, &frame).await;
             }
@@ -314,6 +324,12 @@ impl TestNetwork {
 
 fn is_ipv4(frame: &[u8]) -> bool {
     frame[12..14] == [0x08, 0x00]
+}
+
+/// If the frame belongs to the tunnel, returns the node that it is for and the inner frame.
+fn decapsulate(frame: &[u8]) -> Option<(u8, &[u8])> {
+    let is_vxlan = is_ipv4(frame) && frame[23] == 17 && frame[36..38] == TUNNEL_PORT.to_be_bytes();
+    is_vxlan.then(|| (frame[33] - 1, &frame[50..]))
 }
 
 fn clear_dscp(frame: &mut [u8]) {

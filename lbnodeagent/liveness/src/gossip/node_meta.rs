@@ -35,7 +35,7 @@ const EXT_MAC: u8 = 1;
 /// An extension that identifies the node's current gossip address. It holds the zero-based index (1 byte) of the subnet
 /// entry that has this address.
 const EXT_GOSSIP_ADDRESS: u8 = 2;
-/// An extension that holds two more bytes of flags: see [`NodeMeta::flags_mut`].
+/// An extension that holds three more bytes of flags: see [`NodeMeta::flags_mut`].
 const EXT_FLAGS: u8 = 3;
 /// An extension that holds the index (1 byte) of the first unnumbered subnet, in which the node has no IP of its own.
 /// All later subnets are unnumbered too.
@@ -99,6 +99,8 @@ pub struct NodeMeta {
     pub advertises_all: bool,
     /// The agent's watch on Services or EndpointSlices is interrupted. kube-proxy on that node may be out of date too.
     pub has_outdated_view: bool,
+    /// The node has the tunnel between racks, and the table that guards it.
+    pub has_tunnel: bool,
     /// The health check results for each checked subnet in `subnets` and `unnumbered_subnets`.
     pub health: BTreeMap<IpNet, SubnetHealth>,
     /// The number of *handbacks*, modulo `NodeMeta::HANDBACK_MODULUS`. In a handback, this node releases VIPs that
@@ -264,9 +266,9 @@ impl NodeMeta {
         }
     }
 
-    /// Returns each flag with its byte index and bit mask. Byte 0 is in the header, and bytes 1 and 2 are in the
-    /// [`EXT_FLAGS`] extension. 0.12.0 always sets the six free bits of those two bytes, so a new flag needs byte 3.
-    fn flags_mut(&mut self) -> [(&mut bool, usize, u8); 14] {
+    /// Returns each flag with its byte index and bit mask. Byte 0 is in the header, and bytes 1 to 3 are in the
+    /// [`EXT_FLAGS`] extension. 0.12.0 always sets the six free bits of bytes 1 and 2, so a new flag needs byte 3.
+    fn flags_mut(&mut self) -> [(&mut bool, usize, u8); 15] {
         [
             (&mut self.is_leaving, 0, 0x01),
             (&mut self.is_drained, 0, 0x02),
@@ -282,11 +284,12 @@ impl NodeMeta {
             (&mut self.advertises_nothing, 2, 0x04),
             (&mut self.advertises_all, 2, 0x08),
             (&mut self.has_outdated_view, 2, 0x80),
+            (&mut self.has_tunnel, 3, 0x01),
         ]
     }
 
-    fn pack_flags(mut self) -> [u8; 3] {
-        let mut bytes = [0; 3];
+    fn pack_flags(mut self) -> [u8; 4] {
+        let mut bytes = [0; 4];
         for (is_set, index, bit) in self.flags_mut() {
             if *is_set && let Some(byte) = bytes.get_mut(index) {
                 *byte |= bit;
@@ -305,7 +308,7 @@ impl NodeMeta {
 
         let mut meta = Self::default();
         let mut subnets: Vec<IpNet> = Vec::new();
-        let mut flag_bytes = [flags, 0, 0];
+        let mut flag_bytes = [flags, 0, 0, 0];
         while let Some((entry, after)) = next_entry(rest)? {
             let address = |index: usize| subnets.get(index).map(IpNet::addr);
             match entry {
@@ -321,7 +324,7 @@ impl NodeMeta {
                     }
                 }
                 MetaEntry::Extension(EXT_GOSSIP_ADDRESS, [index, ..]) => meta.moved_to = address(index.into()),
-                MetaEntry::Extension(EXT_FLAGS, [first, second, ..]) => flag_bytes = [flags, first, second],
+                MetaEntry::Extension(EXT_FLAGS, [a, b, c, ..]) => flag_bytes = [flags, a, b, c],
                 MetaEntry::Extension(EXT_HEALTH, data) => {
                     for &[number, passed, demoted] in data.as_chunks().0 {
                         let mut listed = subnets.iter().chain(&meta.unnumbered_subnets);

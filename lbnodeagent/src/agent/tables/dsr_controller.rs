@@ -17,9 +17,13 @@ use dataplane::dsr::counters::FlowCounter;
 use dataplane::dsr::health::{DsrFailure, HopProbe, ProbeFault};
 use dataplane::dsr::peers::{BackendNode, DeadPeerTimeouts, DsrPeer, LocalNode, PeerList};
 use dataplane::dsr::port_backends::{BackendSelectionInput, MAX_PORTS_PER_VIP, PortWithBackends};
+use dataplane::dsr::tunnel::TunnelChange;
+use dataplane::dsr::tunnel::addresses::{CARRIER_LINK, TUNNEL_LINK, tunnel_mac};
+use dataplane::dsr::tunnel::config::LocalEndpoint;
 use dataplane::dsr::{DsrCheckResult, DsrPlanner, TableUpdate, fallback, port_backends};
 use dataplane::kube_proxy;
 use dataplane::owned_table::OwnedTable;
+use dataplane::port_filter::client_links::client_links;
 use dataplane::table_writer::WriteMode;
 use decisions::Uptime;
 use decisions::endpoint_slice::{NodeNameHash, SliceEndpoints, TCP};
@@ -30,6 +34,7 @@ use decisions::placement::plan::{self, CandidateNode, DsrMode, NetmaskVotes, Pla
 use decisions::placement::reconcile_scope::ReconcileScope;
 use decisions::placement::unusual_endpoints::NodeSubnets;
 use ipnet::IpNet;
+use linux::kernel::KernelSnapshot;
 use liveness::detector::{PeerState, ProbeTarget};
 use liveness::gossip::NodeMeta;
 use liveness::takeover_delay::TakeoverDelay;
@@ -71,6 +76,7 @@ pub(crate) struct DsrController {
     has_cilium: bool,
     /// The most recently reported DSR status.
     reported: Option<DsrStatus>,
+    reported_tunnel_faults: Vec<String>,
     /// The silent nodes whose VIPs this node has just taken over, each with the time until which it is presumed dead.
     /// Otherwise the first packets after a takeover would be sent to the failed node to look up their connections, and
     /// would be lost.
@@ -96,9 +102,14 @@ impl DsrController {
             has_forwarding_table: has_table,
             reaches_pods: sees_packets && forwarder.has_room() && !forwarder.has_recent_ct_helper(),
             has_forwarding_failed: forwarder.has_recent_failure(),
+            has_tunnel: self.has_tunnel(ctx),
             has_outdated_view: !ctx.interrupted_watches.is_empty(),
             ..meta
         }
+    }
+
+    fn has_tunnel(&self, ctx: &Context) -> bool {
+        self.forwarder.tunnel.is_enabled() && ctx.tables.has_table(OwnedTable::Tunnel)
     }
 
     /// The value of the LBNode status field that corresponds to [`NodeMeta::has_forwarding_failed`].
@@ -142,14 +153,59 @@ impl DsrController {
         self.forwarder.bridges = LocalBridges::from_snapshot(kernel, &local.links);
         self.link_names.retain(|link, _| kernel.link(*link).is_some());
         let members = &ctx.peer_view.live_members;
+        self.update_tunnel(ctx, kernel, &local.links);
         self.forwarder.peers.update(ctx.now.uptime, local, members);
+    }
+
+    fn update_tunnel(&mut self, ctx: &Context, kernel: &KernelSnapshot, vip_links: &BTreeSet<u32>) {
+        // Cilium's kube-proxy replacement has no DSR, and its Pods' packets would bypass the guard.
+        if !ctx.settings.is_tunnel_enabled || (self.has_cilium && self.lacks_kube_proxy(ctx)) {
+            return self.forwarder.tunnel.set_local(None, None);
+        }
+
+        let (name, members) = (ctx.node_name(), &ctx.peer_view.live_members);
+        let address = members.get(name).map_or(ctx.settings.host, |member| member.addr.ip());
+        let pod_networks = ctx.cluster.node(name).map(|node| &*node.pod_networks);
+        let mut uplinks = client_links(kernel, pod_networks.unwrap_or_default(), vip_links);
+        let [link, carrier] = [TUNNEL_LINK, CARRIER_LINK].map(|name| kernel.link_by_name(name).map(|link| link.index));
+        uplinks.retain(|index| ![link, carrier].contains(&Some(*index)));
+
+        let mac = tunnel_mac(name);
+        let tunnel = &mut self.forwarder.tunnel;
+        tunnel.set_local(Some(LocalEndpoint { mac, address, uplinks }), link);
+        tunnel.peers.update(ctx.now.uptime, (name, address), members);
+    }
+
+    pub(crate) fn record_tunnel_refusal(&mut self, ctx: &Context) {
+        let is_refused = ctx.tables.error(OwnedTable::Tunnel).is_some();
+        self.forwarder.set_tunnel_refused(is_refused);
+    }
+
+    pub(crate) fn next_tunnel_change(&mut self, mode: WriteMode) -> Option<TunnelChange> {
+        self.forwarder.next_tunnel_change(mode)
+    }
+
+    /// With the Local traffic policy, a VIP's next hops follow its Pods.
+    pub(crate) fn record_pod_changes(&mut self, ctx: &Context, services: &BTreeSet<ServiceKey>) {
+        let changed = services
+            .iter()
+            .filter_map(|key| ctx.cluster.managed_services().get(key));
+        for vip in changed.filter(|it| it.is_traffic_local).flat_map(|it| &it.vips) {
+            self.forwarder.record_pod_change(ctx.now.uptime, *vip);
+        }
     }
 
     /// Keeps the peers that are listed in the previous agent's DSR table but currently have no running agent, because
     /// their kernels still serve connections. Returns their names.
     pub(crate) fn adopt_previous_peers(&mut self, ctx: &Context) -> Vec<String> {
         let previous = std::mem::take(&mut self.previous_peers);
-        self.forwarder.peers.adopt(ctx.now.uptime, &previous, ctx.peers.keys())
+        let mut adopted = self.forwarder.peers.adopt(ctx.now.uptime, &previous, ctx.peers.keys());
+
+        let (tunnel, family) = (&mut self.forwarder.tunnel, Family::of(ctx.settings.host));
+        if tunnel.is_enabled() {
+            adopted.extend(tunnel.peers.adopt(ctx.now.uptime, &previous, &ctx.peers, family));
+        }
+        adopted
     }
 
     /// Keeps new connections away from demoted nodes, and from links on which a peer does not reply.
@@ -193,6 +249,9 @@ impl DsrController {
             let timeouts = DeadPeerTimeouts::from_setting(ctx.settings.reset_after_seconds);
             let is_dead = |node: &str| is_dead(node) || self.presumed_dead.contains_key(node);
             self.forwarder.peers.mark_dead(ctx.now.uptime, timeouts, is_dead);
+            if let Some(deadline) = self.forwarder.tunnel.peers.mark_dead(ctx.now.uptime, timeouts, is_dead) {
+                effects.requeue_all(deadline);
+            }
             if let Some(deadline) = self.forwarder.peers.next_dead_timeout(ctx.now.uptime, timeouts) {
                 effects.requeue_all(deadline);
             }
@@ -240,8 +299,21 @@ impl DsrController {
         }
     }
 
-    pub(crate) fn problems(&self) -> Vec<NodeProblem> {
-        ProblemReason::LimitExceeded.with_messages(self.forwarder.exceeded_limit())
+    pub(crate) fn problems(&self, ctx: &Context) -> Vec<NodeProblem> {
+        let limits = [self.forwarder.exceeded_limit(), self.forwarder.exceeded_tunnel_limit()];
+        let mut problems = ProblemReason::LimitExceeded.with_messages(limits.into_iter().flatten());
+        problems.extend(ProblemReason::Tunnel.with_messages(self.tunnel_faults(ctx)));
+        problems
+    }
+
+    fn tunnel_faults(&self, ctx: &Context) -> Vec<String> {
+        match ctx.tables.error(OwnedTable::Tunnel) {
+            _ if !self.forwarder.tunnel.is_enabled() => Vec::new(),
+            Some(error) => vec![format!(
+                "the kernel refuses the tunnel, so connections break when routers move them between racks: {error}"
+            )],
+            None => self.forwarder.tunnel_faults(),
+        }
     }
 
     pub(crate) fn set_netmasks(&mut self, netmasks: &NetmaskVotes) {
@@ -379,6 +451,15 @@ impl DsrController {
     /// Updates the DSR metrics, and logs the status if it has changed. A change also triggers a full sync, because it
     /// can affect which nodes serve each port, and the LBNode must be updated.
     pub(crate) fn report_status(&mut self, ctx: &Context, effects: &mut EffectQueue) {
+        let faults = self.tunnel_faults(ctx);
+        if faults != self.reported_tunnel_faults {
+            for fault in &faults {
+                tracing::warn!("{fault}");
+            }
+            self.reported_tunnel_faults = faults;
+            effects.requeue_all(ctx.now.uptime);
+        }
+
         let status = self.status(ctx);
         ctx.metrics.forwarding.set(status.active.into());
         ctx.metrics
@@ -400,6 +481,13 @@ impl DsrController {
 
     /// Returns the DSR status to publish in the LBNode.
     pub(crate) fn status(&self, ctx: &Context) -> DsrStatus {
+        DsrStatus {
+            tunnel: self.has_tunnel(ctx),
+            ..self.subnet_status(ctx)
+        }
+    }
+
+    fn subnet_status(&self, ctx: &Context) -> DsrStatus {
         use DsrReason as Reason;
 
         let forwarder = &self.forwarder;
@@ -458,7 +546,7 @@ impl DsrController {
                  kube-proxy. Otherwise let the switch accept any source address from nodes, and their firewalls send \
                  untracked packets",
             ),
-            ProbeFault::Dropped => (
+            ProbeFault::Dropped | ProbeFault::LargePacketDropped => (
                 DsrReason::PacketsDropped,
                 "do not come back. Let the switch accept any source address from nodes, and their firewalls send \
                  untracked packets",

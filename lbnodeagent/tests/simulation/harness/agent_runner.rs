@@ -62,6 +62,7 @@ impl Simulation {
             takeover_delay: (self.options.scenario != Scenario::LateProxy).then_some(topology.takeover_delay),
             arp_burst_rate: topology.arp_burst_rate,
             is_dsr_enabled: true,
+            is_tunnel_enabled: false,
             reset_after_seconds: Some(0),
             proxy_port: None,
             return_routing: dataplane::return_routing::RoutingSettings::DEFAULT,

@@ -7,6 +7,7 @@ use super::listing::TableListing;
 use super::*;
 use crate::dsr::backend_ids::BackendsId;
 use crate::dsr::peers::DsrNodes;
+use crate::dsr::tunnel::TunnelPaths;
 
 const MASQUERADE_MARK: u32 = 0x4000;
 
@@ -38,8 +39,9 @@ fn example_update(family: Family) -> TableUpdate {
     }
 }
 
-fn list_table(family: Family, method: CopyMethod) -> TableListing {
-    let (update, timeout) = (example_update(family), OwnedTable::Dsr.element_timeout());
+fn list_table(family: Family, method: CopyMethod, tunnel: Option<TunnelPaths>) -> TableListing {
+    let (mut update, timeout) = (example_update(family), OwnedTable::Dsr.element_timeout());
+    update.paths.tunnel = tunnel;
     let batch = encode_update(
         &update,
         |_| Some(MASQUERADE_MARK),
@@ -55,7 +57,7 @@ fn list_table(family: Family, method: CopyMethod) -> TableListing {
 }
 
 fn list_all_variants(family: Family) -> String {
-    let table = list_table(family, CopyMethod::Dup);
+    let table = list_table(family, CopyMethod::Dup, None);
     let mut uninstalled = table.clone();
     let mut batch = NftBatch::new();
     ChainWriter::new(OwnedTable::Dsr.in_family(family), &mut batch).write_uninstalled_chain();
@@ -63,10 +65,12 @@ fn list_all_variants(family: Family) -> String {
 
     format!(
         "# The table purelb-flows. `make ruleset` generates this file, and netfilter/listing.rs explains its syntax.\n\
-         \n{}\n# If the kernel lacks dup, for peer 7 on links 2 and 3\n{}\n# During an uninstall\n{}",
+         \n{}\n# If the kernel lacks dup, for peer 7 on links 2 and 3\n{}\n# During an uninstall\n{}\
+         \n# With the tunnel between racks\n{}",
         table.changes_since(&TableListing::default()),
-        list_table(family, CopyMethod::Tee).changes_since(&table),
+        list_table(family, CopyMethod::Tee, None).changes_since(&table),
         uninstalled.changes_since(&table),
+        list_table(family, CopyMethod::Dup, Some(TunnelPaths::default())).changes_since(&table),
     )
 }
 

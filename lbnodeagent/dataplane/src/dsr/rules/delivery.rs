@@ -22,6 +22,7 @@ use crate::dsr::chains::Chain::*;
 use crate::dsr::counters::FlowCounter;
 use crate::dsr::peers::DsrPeer;
 use crate::dsr::sets::*;
+use crate::dsr::tunnel::TunnelPaths;
 
 /// The leading bits of the destination IP that are inverted so that IPVS ignores a forwarded packet.
 const HIDING_BITS: [u8; 2] = [0xf0, 0];
@@ -68,8 +69,11 @@ impl ChainWriter<'_> {
 
     /// Like [`Self::write_dup_chains`], but uses the `TEE` target because the kernel lacks `dup`. This takes a separate
     /// rule for every peer address.
-    pub(in crate::dsr) fn write_tee_chains(&mut self, peers: &[DsrPeer]) {
+    pub(in crate::dsr) fn write_tee_chains(&mut self, peers: &[DsrPeer], tunnel: Option<&TunnelPaths>) {
         self.reset_copy_chains();
+        if let Some(tunnel) = tunnel {
+            self.write_tunnel_tee_rules(peers, tunnel);
+        }
         for peer in peers {
             let hops: Vec<_> = peer.link_addresses(self.table.family).collect();
 
@@ -87,6 +91,23 @@ impl ChainWriter<'_> {
                 for (chain, verdict) in peer_chains() {
                     rules! { self, chain; is_hop.clone(), send(), verdict; }
                 }
+            }
+        }
+    }
+
+    /// A peer in this node's subnets is reached through the tunnel only by the packets that came from there.
+    fn write_tunnel_tee_rules(&mut self, near: &[DsrPeer], tunnel: &TunnelPaths) {
+        let (family, link) = (self.table.family, tunnel.link.unwrap_or_default());
+        for peer in &tunnel.peers {
+            let send = || send_copy(tee_to(&address_bytes(peer.next_hop(family))));
+            rules! { self, CopyProbe;
+                has_tcp_number(TCP_SEQUENCE_OFFSET, peer.number), has_tcp_number(TCP_ACK_NUMBER_OFFSET, link), send();
+            }
+
+            let is_near = |it: &DsrPeer| it.number == peer.number && it.link_addresses(family).next().is_some();
+            let is_on_link = sequence(near.iter().any(is_near).then(|| is_from_link(link)));
+            for (chain, verdict) in peer_chains() {
+                rules! { self, chain; compare_priority(Equal, peer.number), is_on_link.clone(), send(), verdict; }
             }
         }
     }

@@ -8,7 +8,7 @@ use linux::netfilter::uapi::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 
 use super::messages::{DscpSignal, PEER_RATE_FACTOR};
 use super::packet::{is_from_peer, load_sender};
-use super::priority::{load_priority, lookup_priority, set_priority};
+use super::priority::{lookup_priority, set_priority};
 use super::ttl::MIN_TTL;
 use super::{ChainWriter, increment};
 use crate::dsr::chains::Chain::*;
@@ -34,7 +34,6 @@ impl ChainWriter<'_> {
     /// Writes the chains that send an ICMP error to the peer that serves the quoted flow. If no peer is recorded for
     /// the flow, a copy of the error is offered to each peer in turn, until it reaches the peer that tracks the flow.
     pub(super) fn write_icmp_error_chains(&mut self) {
-        let to_first_peer = sequence([set_priority(0), lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP)]);
         rules! { self, ForwardIcmpError;
             self.compare_ttl(AtMost, MIN_TTL), go_to(ClearAndServe);
             is_from_peer(), go_to(RelayIcmpError);
@@ -45,9 +44,11 @@ impl ChainWriter<'_> {
                 jump(SendToPeer);
             has_ct_state(CT_RELATED | CT_UNTRACKED), go_to(ServeLocally);
             lookup_priority(self.load_icmp_flow_key(), FLOWS_MAP), increment(FlowCounter::Forwarded), jump(SendToPeer);
-            to_first_peer, go_to(BeginIcmpRelay);
-            go_to(ServeLocally);
         }
+        for load_next in self.next_peer_lookups() {
+            rules! { self, ForwardIcmpError; set_priority(0), load_next, go_to(BeginIcmpRelay); }
+        }
+        rules! { self, ForwardIcmpError; go_to(ServeLocally); }
 
         // If this node doesn't have the VIP, drop the original error after copying it. Otherwise the kernel would route
         // the error to another node, which would copy it again. A bridge can pass the error on even if the VIP is
@@ -60,10 +61,13 @@ impl ChainWriter<'_> {
         }
 
         self.write_rate_limit(RelayIcmpError, PEER_RATE_FACTOR);
+        rules! { self, RelayIcmpError; has_ct_state(CT_RELATED), go_to(ClearAndServe); }
+        for load_next in self.next_peer_lookups() {
+            rules! { self, RelayIcmpError;
+                self.has_signal(DscpSignal::Return), load_sender(), load_next, go_to(ContinueIcmpRelay);
+            }
+        }
         rules! { self, RelayIcmpError;
-            has_ct_state(CT_RELATED), go_to(ClearAndServe);
-            self.has_signal(DscpSignal::Return), load_sender(), lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP),
-                go_to(ContinueIcmpRelay);
             self.has_any_signal(), drop_packet();
             go_to(ReturnToSender);
         }

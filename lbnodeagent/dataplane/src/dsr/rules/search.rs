@@ -15,6 +15,21 @@ use crate::dsr::counters::FlowCounter;
 use crate::dsr::sets::*;
 
 impl ChainWriter<'_> {
+    /// Returns expressions that replace the peer in the priority field with the one that is queried after it. Each needs
+    /// its own rule, and at most one matches.
+    pub(super) fn next_peer_lookups(&self) -> Vec<NftExpr> {
+        let load_next = |map| lookup_priority(load_priority(KEY_REG), map);
+        if !self.has_tunnel {
+            return vec![load_next(NEXT_PEER_MAP)];
+        }
+
+        let for_vips = |test, map| sequence([self.table.load_destination(KEY_REG), test, load_next(map)]);
+        vec![
+            for_vips(is_in_set(ROUTED_VIPS_SET), NEXT_ROUTED_MAP),
+            for_vips(is_not_in_set(ROUTED_VIPS_SET), NEXT_PEER_MAP),
+        ]
+    }
+
     /// Writes the chains that query the peers one at a time, until one of them reports that it tracks the packet's
     /// flow.
     pub(super) fn write_search_chains(&mut self) {
@@ -43,9 +58,11 @@ impl ChainWriter<'_> {
             self.skip_raisable_ttls();
             stays_on_link.clone(), lookup_priority(load_hop_key(), NEXT_ON_LINK_MAP), go_to(QueryPeer);
             stays_on_link, go_to(EndSearch);
-            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), go_to(QueryPeer);
-            go_to(EndSearch);
         }
+        for load_next in self.next_peer_lookups() {
+            rules! { self, QueryNextPeer; load_next, go_to(QueryPeer); }
+        }
+        rules! { self, QueryNextPeer; go_to(EndSearch); }
 
         self.write_rate_check(QueryPeer, PEER_RATE_FACTOR, &go_to(AbandonSearch));
         // Peers that seem dead come last in the order. They may never reply, so they aren't queried for a packet that
@@ -63,9 +80,11 @@ impl ChainWriter<'_> {
         rules! { self, QueryDeadPeer;
             set_priority(0);
             is_from_peer(), load_sender();
-            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), go_to(SendQuery);
-            go_to(EndSearch);
         }
+        for load_next in self.next_peer_lookups() {
+            rules! { self, QueryDeadPeer; load_next, go_to(SendQuery); }
+        }
+        rules! { self, QueryDeadPeer; go_to(EndSearch); }
 
         // The peer's `NotHere` reply has lowered the TTL by 1. Add that 1 back only here, where the next query
         // subtracts it again, so that the TTL still falls in every loop.
