@@ -210,7 +210,7 @@ fn plain_udp_survives_over_ipv6_and_keeps_source_ranges() -> Result<()> {
 /// Calico masquerades a Pod's packets to other nodes.
 async fn check_pod_misses_the_port(lab: &Lab) -> Result<()> {
     let counters = "table inet pods { chain count { type filter hook prerouting priority -300; \
-                    udp length 11 udp dport 7940 counter; udp length 11 udp dport 7941 counter; }; }";
+                    udp dport 7940 udp length 11 counter; udp dport 7941 udp length 11 counter; }; }";
     lab.exec("w21", ["nft", counters]).await?;
     // The namespace of w11's first Pod.
     let (pod, target) = ("w11-pod2", lab.node("w21")?.ipv4);
@@ -224,7 +224,8 @@ async fn check_pod_misses_the_port(lab: &Lab) -> Result<()> {
         async || {
             let listing = lab.exec("w21", ["nft", "list table inet pods"]).await?;
             ensure!(
-                listing.contains("7940 counter packets 0 ") && listing.contains("7941 counter packets 1 "),
+                listing.contains("7940 udp length 11 counter packets 0 ")
+                    && listing.contains("7941 udp length 11 counter packets 1 "),
                 "{listing}"
             );
             Ok(())
