@@ -270,6 +270,11 @@ spec:
                       localInterface:
                         description: Settings for VIPs on the nodes' own interfaces.
                         properties:
+                          hidden:
+                            description: |-
+                              Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
+                              program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+                            type: boolean
                           noPrefixRoute:
                             description: |-
                               Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
@@ -724,6 +729,11 @@ spec:
                       localInterface:
                         description: Settings for VIPs on the nodes' own interfaces.
                         properties:
+                          hidden:
+                            description: |-
+                              Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
+                              program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+                            type: boolean
                           noPrefixRoute:
                             description: |-
                               Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
@@ -1002,6 +1012,11 @@ spec:
                       items:
                         description: An announced address.
                         properties:
+                          hidden:
+                            description: >-
+                              Why the VIP is hidden on dummy-vip0, if it is. The values are those of
+                              `status.hiding.reason`.
+                            type: string
                           ip:
                             description: The address.
                             type: string
@@ -1026,6 +1041,11 @@ spec:
                     items:
                       description: An announced address.
                       properties:
+                        hidden:
+                          description: >-
+                            Why the VIP is hidden on dummy-vip0, if it is. The values are those of
+                            `status.hiding.reason`.
+                          type: string
                         ip:
                           description: The address.
                           type: string
@@ -1185,6 +1205,18 @@ spec:
                 items:
                   type: string
                 type: array
+              hiding:
+                description: Present if the node has a reason to hide local IPv4 VIPs.
+                properties:
+                  obstacle:
+                    description: "Why some or all of those VIPs can't be hidden: `ArpIgnore`, `CalicoMethod`, `CalicoUnreadable` or `NoLink`."
+                    type: string
+                  reason:
+                    description: |-
+                      `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `Talos` or
+                      `CalicoFirstFound`. The last two apply only to some VIPs.
+                    type: string
+                type: object
               interfaces:
                 description: Interfaces on which the node can announce addresses.
                 items:
@@ -1385,6 +1417,13 @@ spec:
                   True if the node announces no VIPs because its agent is stopping, or a label or
                   taint excludes it.
                 type: boolean
+              withheldSubnets:
+                description: >-
+                  Subnets in which the node announces no VIPs, because a program would mistake
+                  them for the node IP.
+                items:
+                  type: string
+                type: array
             type: object
         required:
         - spec

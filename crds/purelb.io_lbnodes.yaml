@@ -80,6 +80,11 @@ spec:
                       items:
                         description: An announced address.
                         properties:
+                          hidden:
+                            description: >-
+                              Why the VIP is hidden on dummy-vip0, if it is. The values are those of
+                              `status.hiding.reason`.
+                            type: string
                           ip:
                             description: The address.
                             type: string
@@ -104,6 +109,11 @@ spec:
                     items:
                       description: An announced address.
                       properties:
+                        hidden:
+                          description: >-
+                            Why the VIP is hidden on dummy-vip0, if it is. The values are those of
+                            `status.hiding.reason`.
+                          type: string
                         ip:
                           description: The address.
                           type: string
@@ -263,6 +273,18 @@ spec:
                 items:
                   type: string
                 type: array
+              hiding:
+                description: Present if the node has a reason to hide local IPv4 VIPs.
+                properties:
+                  obstacle:
+                    description: "Why some or all of those VIPs can't be hidden: `ArpIgnore`, `CalicoMethod`, `CalicoUnreadable` or `NoLink`."
+                    type: string
+                  reason:
+                    description: |-
+                      `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `Talos` or
+                      `CalicoFirstFound`. The last two apply only to some VIPs.
+                    type: string
+                type: object
               interfaces:
                 description: Interfaces on which the node can announce addresses.
                 items:
@@ -463,6 +485,13 @@ spec:
                   True if the node announces no VIPs because its agent is stopping, or a label or
                   taint excludes it.
                 type: boolean
+              withheldSubnets:
+                description: >-
+                  Subnets in which the node announces no VIPs, because a program would mistake
+                  them for the node IP.
+                items:
+                  type: string
+                type: array
             type: object
         required:
         - spec

@@ -189,6 +189,11 @@ pub struct LBNodeStatus {
     /// Local addresses that the node announces, by interface.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub announcing: Vec<AnnouncingInterface>,
+    /// Present if the node has a reason to hide local IPv4 VIPs.
+    pub hiding: Option<HidingStatus>,
+    /// Subnets in which the node announces no VIPs, because a program would mistake them for the node IP.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub withheld_subnets: Vec<String>,
     /// Addresses that the node does not announce because another host has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<AddressConflict>,
@@ -490,6 +495,21 @@ pub struct AnnouncedAddress {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub since: Option<Time>,
+    /// Why the VIP is hidden on dummy-vip0, if it is. The values are those of `status.hiding.reason`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hidden: Option<String>,
+}
+
+/// Why a node hides local IPv4 VIPs from its other programs.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct HidingStatus {
+    /// `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `Talos` or
+    /// `CalicoFirstFound`. The last two apply only to some VIPs.
+    pub reason: String,
+    /// Why some or all of those VIPs can't be hidden: `ArpIgnore`, `CalicoMethod`, `CalicoUnreadable` or `NoLink`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
 }
 
 /// An address in use by a host outside the cluster.

@@ -129,9 +129,21 @@ pub struct GarpConfig {
 #[serde(rename_all = "camelCase")]
 pub struct AddressConfig {
     /// Settings for VIPs on the nodes' own interfaces.
-    pub local_interface: Option<AddressOptions>,
+    pub local_interface: Option<LocalAddressOptions>,
     /// Settings for VIPs on the dummy interface.
     pub dummy_interface: Option<AddressOptions>,
+}
+
+/// Lifetimes, prefix route and visibility of a local (layer 2) VIP.
+#[skip_serializing_none]
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalAddressOptions {
+    /// The lifetimes and the prefix route.
+    #[serde(flatten)]
+    pub address: AddressOptions,
+    /// Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
+    /// program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+    pub hidden: Option<bool>,
 }
 
 /// Lifetimes and prefix route of a VIP.
@@ -201,6 +213,8 @@ pub const DUMMY_INTERFACE: &str = "kube-lb0";
 /// The interface that takes the place of [`DUMMY_INTERFACE`] where Calico would adopt a VIP as the node IP. Calico skips
 /// names that start with `dummy`.
 pub const CALICO_DUMMY_INTERFACE: &str = "dummy-lb0";
+/// The link that holds hidden VIPs. It stays down, and Calico skips its name.
+pub const HIDDEN_INTERFACE: &str = "dummy-vip0";
 
 /// Says which names [`is_valid_link_name`] accepts.
 pub const LINK_NAME_ADVICE: &str = "use up to 15 ASCII characters without spaces, /, : or %, such as kube-lb0. Linux \

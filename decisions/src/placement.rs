@@ -12,6 +12,7 @@ pub mod dummy_interface;
 pub mod election;
 pub mod eligibility;
 pub mod health;
+pub mod hiding;
 pub mod holders;
 pub mod kernel;
 pub mod neighbor;

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use crds::lbnodeagent::HIDDEN_INTERFACE;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Node as NodeObject, ServiceAccount};
 use kube::api::PostParams;
@@ -50,6 +51,7 @@ pub enum NodeNames {
 pub const NODES: [&str; 3] = ["m", "w11", "w12"];
 
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct LabOptions {
     /// Names the directory of the logs; the test's name unless set.
     pub name: Option<String>,
@@ -73,6 +75,9 @@ pub struct LabOptions {
     pub network_only: bool,
     /// Namespaces whose Pods the Pod runner does not start.
     pub ignored_namespaces: Vec<String>,
+    /// Whether the default LBNodeAgent gets `hidden: true` before an agent starts. [`Lab::addresses`] then lists hidden
+    /// VIPs as addresses of every uplink. The default is whether `E2E_HIDDEN_VIPS` is set.
+    pub hidden_vips: bool,
 }
 
 impl Default for LabOptions {
@@ -89,6 +94,7 @@ impl Default for LabOptions {
             dedicated_api_server: false,
             network_only: false,
             ignored_namespaces: vec!["kube-system".to_owned(), "purelb".to_owned()],
+            hidden_vips: std::env::var_os("E2E_HIDDEN_VIPS").is_some(),
         }
     }
 }
@@ -98,6 +104,14 @@ impl LabOptions {
     pub fn fresh_api_server() -> Self {
         Self {
             dedicated_api_server: true,
+            ..Self::default()
+        }
+    }
+
+    /// A cluster whose agents hide their local IPv4 VIPs.
+    pub fn with_hidden_vips() -> Self {
+        Self {
+            hidden_vips: true,
             ..Self::default()
         }
     }
@@ -226,8 +240,12 @@ impl Lab {
 
     /// The addresses of a network namespace, on `interface` or on any.
     pub fn addresses(&self, ns: &str, interface: Option<&str>) -> Result<Vec<IpAddr>> {
+        let has_hidden = self.options().hidden_vips && interface.is_some_and(|name| !name.contains("lb"));
         self.in_netns(ns, || {
-            let is_selected = |entry: &InterfaceAddress| interface.is_none_or(|name| entry.interface_name == name);
+            let is_selected = |entry: &InterfaceAddress| {
+                let name = entry.interface_name.as_str();
+                interface.is_none_or(|it| name == it) || (has_hidden && name == HIDDEN_INTERFACE)
+            };
             let entries: Vec<_> = getifaddrs()?.filter(is_selected).collect();
             ensure!(!entries.is_empty(), "{ns} has no interface {interface:?}");
 

@@ -214,7 +214,10 @@ impl Lab {
                 Some(mac) => status.conflicts.push(AddressConflict { ip, mac, interface }),
                 None => status.announcing.push(AnnouncingInterface {
                     interface,
-                    addresses: vec![AnnouncedAddress { ip, since: None }],
+                    addresses: vec![AnnouncedAddress {
+                        ip,
+                        ..AnnouncedAddress::default()
+                    }],
                 }),
             }
         }
@@ -334,6 +337,15 @@ impl Lab {
             .await
     }
 
+    /// Sets or removes the default LBNodeAgent's `hidden` field, once the allocator has created that object.
+    pub async fn set_hidden(&self, hidden: Option<bool>) -> Result<()> {
+        let agents: Api<crds::LBNodeAgent> = Api::namespaced(self.client(), NAMESPACE);
+        let spec = json!({"local": {"addressConfig": {"localInterface": {"hidden": hidden}}}});
+        let (params, patch) = (PatchParams::default(), Patch::Merge(json!({"spec": spec})));
+        let set = async || Ok(agents.patch("default", &params, &patch).await.map(drop)?);
+        wait_until("the LBNodeAgent is patched", Duration::from_secs(20), set).await
+    }
+
     async fn launch_agent(
         &self,
         node: &str,
@@ -347,6 +359,10 @@ impl Lab {
             self.gossip_keys()
         })
         .await?;
+
+        if self.options().hidden_vips {
+            self.set_hidden(Some(true)).await?;
+        }
 
         let host = self.options().families.primary(node.ipv4, node.ipv6).to_string();
         let without_dup = std::env::var("PURELB_WITHOUT_DUP").unwrap_or_default();

@@ -241,8 +241,7 @@ fn address_left_by_stopped_agent_stays_with_its_service() -> Result<()> {
         .await?;
 
         // The address is announced as soon as that node has released it.
-        lab.exec("w11", "ip address del 10.31.200.1/16 dev eth0".split(' '))
-            .await?;
+        lab.exec("w11", "ip address flush to 10.31.200.1/32".split(' ')).await?;
         lab.wait_for_holders("10.31.200.1", Some("eth0"), &["w12"], WAIT_TIMEOUT)
             .await
     })
@@ -425,7 +424,16 @@ pub(crate) fn send_frame(lab: &Lab, ns: &str, frame: &[u8]) -> Result<()> {
 
 #[test]
 fn foreign_claim_is_reported_and_vip_defended() -> Result<()> {
-    Lab::run(LabOptions::default(), async |lab| {
+    check_foreign_claim(LabOptions::default())
+}
+
+#[test]
+fn foreign_claim_is_reported_and_hidden_vip_defended() -> Result<()> {
+    check_foreign_claim(LabOptions::with_hidden_vips())
+}
+
+fn check_foreign_claim(options: LabOptions) -> Result<()> {
+    Lab::run(options, async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
         lab.apply(&dual_stack_group()).await?;

@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, ensure};
+use crds::lbnodeagent::HIDDEN_INTERFACE;
 use e2e::failover_fixture::{VIP, VIP6, ipv6_service};
 use e2e::product_launcher::ProductVersion;
 use e2e::{FailoverFixture, GroupManifest, Lab, LabOptions, ServiceManifest, assert_stays, join_manifests, wait_until};
@@ -29,7 +30,7 @@ async fn create_local_service(lab: &Lab) -> Result<()> {
     wait_for_announced_reason(lab, "web", "Announced").await
 }
 
-async fn set_internal_ipv4(lab: &Lab, node: &str, ip: &str) -> Result<()> {
+pub(crate) async fn set_internal_ipv4(lab: &Lab, node: &str, ip: &str) -> Result<()> {
     let node = lab.node(node)?;
     let addresses = [ip, &node.ipv6.to_string()].map(|ip| json!({"type": "InternalIP", "address": ip}));
     lab.patch_status("node", "", &node.name, json!({"addresses": addresses}))
@@ -84,6 +85,8 @@ fn vips_leave_node_whose_kubelet_took_one() -> Result<()> {
         check_holders_stay(&lab, &vip, &["w11"], 2).await?;
         ensure!(tokio::time::timeout(LONG_TIMEOUT, agent.wait()).await??.success());
 
+        // A local VIP that may not be hidden leaves too.
+        lab.set_hidden(Some(false)).await?;
         set_internal_ipv4(&lab, "w11", &vip).await?;
         problem_of(&lab, "w11")?
             .wait_for_text("announces no local IPv4", WAIT_TIMEOUT)
@@ -143,7 +146,8 @@ fn single_node_reports_taken_vip_and_keeps_it() -> Result<()> {
         problem
             .wait_for_text("the kubelet took 10.31.200.1", WAIT_TIMEOUT)
             .await?;
-        check_holders_stay(&lab, LOCAL_VIP, &["m"], 2).await
+        let is_hidden = || lab.check_holders(LOCAL_VIP, Some(HIDDEN_INTERFACE), &["m"]);
+        assert_stays("m keeps the VIP", 3 * PROBE_MARGIN, is_hidden).await
     })
 }
 

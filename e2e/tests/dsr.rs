@@ -235,7 +235,16 @@ async fn set_ready(lab: &Lab, node: &str, is_ready: bool) -> Result<()> {
 
 #[test]
 fn connections_survive_pod_and_owner_changes() -> Result<()> {
-    Lab::run(LabOptions::default(), async |lab| {
+    check_pod_and_owner_changes(LabOptions::default())
+}
+
+#[test]
+fn connections_to_hidden_vip_survive_pod_and_owner_changes() -> Result<()> {
+    check_pod_and_owner_changes(LabOptions::with_hidden_vips())
+}
+
+fn check_pod_and_owner_changes(options: LabOptions) -> Result<()> {
+    Lab::run(options, async |lab| {
         start_cluster(&lab, "Local").await?;
         let mut clients = OpenSessions::open(&lab)?;
 

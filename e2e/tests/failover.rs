@@ -118,7 +118,16 @@ fn takeover_updates_neighbor_entry_of_idle_router() -> Result<()> {
 
 #[test]
 fn standby_replaces_dead_owner() -> Result<()> {
-    Lab::run(LabOptions::default(), async |lab| {
+    check_replacement_of_dead_owner(LabOptions::default())
+}
+
+#[test]
+fn standby_replaces_dead_owner_of_hidden_vip() -> Result<()> {
+    check_replacement_of_dead_owner(LabOptions::with_hidden_vips())
+}
+
+fn check_replacement_of_dead_owner(options: LabOptions) -> Result<()> {
+    Lab::run(options, async |lab| {
         let fixture = FailoverFixture::start(&lab).await?;
         let (mut cuts, mut returns) = (Vec::new(), Vec::new());
         for _ in 0..5 {
@@ -200,8 +209,13 @@ fn rejoining_node_moves_no_other_vip() -> Result<()> {
 fn deleted_vip_returns_and_link_down_moves_it() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let fixture = FailoverFixture::start(&lab).await?;
-        let entry = format!("{VIP}/16");
-        lab.exec("w11", ["ip", "address", "del", &entry, "dev", "eth0"]).await?;
+        let (link, prefix_len) = if LabOptions::default().hidden_vips {
+            (crds::lbnodeagent::HIDDEN_INTERFACE, 32)
+        } else {
+            ("eth0", 16)
+        };
+        let entry = format!("{VIP}/{prefix_len}");
+        lab.exec("w11", ["ip", "address", "del", &entry, "dev", link]).await?;
         wait_until("it is back", Duration::from_secs(1), async || {
             fixture.check_has_vip("w11", true).await
         })
@@ -236,7 +250,7 @@ fn booting_node_waits_for_kube_proxy() -> Result<()> {
         fixture.agent("w11")?.kill().await?;
         lab.kill_proxy("w11").await?;
         let flush_script = "nft delete table ip kube-proxy; nft delete table ip6 kube-proxy; \
-            ip address flush dev kube-lb0; ip address flush dev eth0 to 10.31.188.64/32";
+            ip address flush dev kube-lb0; ip address flush to 10.31.188.64/32";
         lab.exec("w11", ["sh", "-ec", flush_script]).await?;
         wait_for_takeover(&fixture, SHORT_TIMEOUT).await?;
         lab.plug_in("w11").await?;

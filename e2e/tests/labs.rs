@@ -37,6 +37,7 @@ mod gateways;
 mod graceful_moves;
 mod harness;
 mod healthy_nodes;
+mod hidden_vips;
 mod history;
 mod ill_nodes;
 mod import;

@@ -358,7 +358,16 @@ fn owner_without_peers_keeps_vip() -> Result<()> {
 /// Takes most of a minute, since an isolated agent waits for 30 s.
 #[test]
 fn isolated_owner_withdraws_and_returns() -> Result<()> {
-    Lab::run(LabOptions::default(), async |lab| {
+    check_isolated_owner(LabOptions::default())
+}
+
+#[test]
+fn isolated_owner_of_hidden_vip_withdraws_and_returns() -> Result<()> {
+    check_isolated_owner(LabOptions::with_hidden_vips())
+}
+
+fn check_isolated_owner(options: LabOptions) -> Result<()> {
+    Lab::run(options, async |lab| {
         let fixture = FailoverFixture::start(&lab).await?;
         drop_from(&lab, "w11", &["m", "w12"], ALL_TRAFFIC).await?;
         wait_for_takeover(&fixture, MAX_FAILOVER_TIME).await?;

@@ -22,6 +22,7 @@ mod graceful_withdrawal;
 mod handover;
 mod home_router;
 mod ipv6_only;
+mod link_scope;
 mod listen_port;
 mod neighbor_options;
 mod outage_alert;

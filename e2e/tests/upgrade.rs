@@ -204,12 +204,7 @@ impl<'a> RolloutFixture<'a> {
         let mut held: BTreeMap<(IpAddr, &str), Vec<&str>> = BTreeMap::new();
         for node in self.lab.nodes() {
             for interface in ["eth0", "kube-lb0"] {
-                let show = ["ip", "-brief", "address", "show", "dev", interface];
-                let output = self.lab.exec(&node.ns, show).await?;
-                let ips = output
-                    .split_whitespace()
-                    .filter_map(|word| word.split('/').next()?.parse().ok());
-                for address in ips {
+                for address in self.lab.addresses(&node.ns, Some(interface))? {
                     held.entry((address, interface)).or_default().push(&node.ns);
                 }
             }
@@ -262,8 +257,17 @@ impl<'a> RolloutFixture<'a> {
 /// Upgrades, goes back to the release, and upgrades again in another order.
 #[test]
 fn upgrade_and_rollback_keep_connections() -> Result<()> {
+    check_upgrade_and_rollback(LabOptions::default())
+}
+
+#[test]
+fn upgrade_and_rollback_keep_connections_to_hidden_vips() -> Result<()> {
+    check_upgrade_and_rollback(LabOptions::with_hidden_vips())
+}
+
+fn check_upgrade_and_rollback(options: LabOptions) -> Result<()> {
     let (released, current) = (ProductVersion::last_release()?, ProductVersion::current()?);
-    Lab::run(LabOptions::default(), async |lab| {
+    Lab::run(options, async |lab| {
         let mut rollout = RolloutFixture::start(&lab, &released).await?;
         rollout.roll_to(&current, ["allocator", "w11", "w12", "m"]).await?;
         rollout.roll_to(&released, ["w12", "m", "w11", "allocator"]).await?;

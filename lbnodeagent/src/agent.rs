@@ -68,7 +68,8 @@ pub use self::effect::{AnnouncedVipsDelta, Effect};
 use self::effect_queue::EffectQueue;
 use self::full_sync_result::FullSyncResult;
 use self::guards::calico_guard::CalicoGuard;
-use self::guards::identity_guard::IdentityGuard;
+use self::guards::hiding_guard::HidingGuard;
+use self::guards::identity_guard::{IdentityGuard, find_local_adopter};
 use self::guards::stale_prefixes::StalePrefixDetector;
 use self::guards::takeover_guard::TakeoverGuard;
 pub use self::host_operations::HostOperations;
@@ -147,6 +148,8 @@ pub struct Agent {
     identity: IdentityGuard,
     /// Keeps VIPs where Calico won't mistake them for the node IP.
     calico: CalicoGuard,
+    /// Hides local IPv4 VIPs from the programs that would mistake them for the node IP.
+    hiding: HidingGuard,
     /// Decides which other nodes are candidates for VIPs, and which ones to probe.
     peers: PeerTracker,
     /// Hides the failures of peers and links until they have lasted for the takeover delay.
@@ -186,6 +189,7 @@ impl Agent {
             stale_prefixes: StalePrefixDetector::default(),
             identity: IdentityGuard::default(),
             calico: CalicoGuard::default(),
+            hiding: HidingGuard::default(),
             peers: PeerTracker::default(),
             health: HealthController::default(),
             takeovers: TakeoverGuard::default(),
@@ -282,6 +286,7 @@ impl Agent {
             self.vips.next_deadline(is_participating),
             self.effects.next_deadline(),
             self.jobs.next_deadline(),
+            self.hiding.next_deadline(),
             self.health.next_deadline(self.takeovers.has_cut_off_link()),
             self.ctx.tables.next_deadline(),
         ];
@@ -294,6 +299,7 @@ impl Agent {
         self.ctx.now = host.now();
         let uptime = self.ctx.now.uptime;
         self.check_health(host);
+        self.hiding.check_arp(uptime, host, &mut self.effects);
         self.ctx
             .set_reaches_gateway(self.health.reaches_gateway(), &mut self.effects);
         self.vips
@@ -471,7 +477,7 @@ impl Agent {
             return Ok(None);
         };
         self.ctx.metrics.record_reconcile("all");
-        self.inspect_node(&config, &mut network);
+        self.inspect_node(host, &config, &mut network);
 
         // A node that has just started waits briefly for other nodes that are starting at the same time.
         let Self { ctx, effects, .. } = self;
@@ -539,7 +545,7 @@ impl Agent {
 
     /// Finds the links and subnets that may carry VIPs, and runs the guards that look only at this node. Each part sees
     /// the results of those before it.
-    fn inspect_node(&mut self, config: &NodeConfig, network: &mut NodeNetwork) {
+    fn inspect_node(&mut self, host: &mut impl HostOperations, config: &NodeConfig, network: &mut NodeNetwork) {
         let Self { ctx, effects, .. } = self;
         network.uplinks = self.config_selector.find_uplinks(ctx, network);
         network.stale_prefixes = self.stale_prefixes.find_stale(ctx, config, network, effects);
@@ -548,9 +554,15 @@ impl Agent {
 
         network.assigned_ranges = self.config_selector.assign_ranges(ctx, config, network);
         network.eligibility.extend(self.calico.decision().restrictions.clone());
-        let mistaken = self
-            .identity
-            .find_restrictions(ctx, network, &self.calico.first_found());
+        if let Some(program) = find_local_adopter(ctx, network) {
+            self.hiding.record_adoption(program);
+        }
+        let detection = self.calico.ipv4_detection();
+        network.hiding = self.hiding.decide(ctx, (network, config), detection, host, effects);
+        let exposed = network.restrict_exposed_ranges();
+        network.eligibility.extend(exposed);
+        let first_found = self.calico.first_found();
+        let mistaken = self.identity.find_restrictions(ctx, network, &first_found, effects);
         network.eligibility.extend(mistaken);
 
         let proxy = self.participation.service_proxy(ctx, &network.kernel);
@@ -798,6 +810,7 @@ impl Agent {
             .set_routing(&mut self.ctx.tables, ReturnRouting::default());
         self.config_selector.remove_dummy(&mut self.effects);
         self.calico.remove_interface(&mut self.effects);
+        self.hiding.remove_link(&network.kernel, &mut self.effects);
         self.ctx.metrics.local_subnets.set(0);
 
         self.update_status(&network, None);
@@ -842,6 +855,7 @@ impl Agent {
                 flags: self.participation.election_flags(),
                 penalties: penalties.collect(),
             }),
+            hiding: self.hiding.status(),
             forwarding: Some(self.dsr.status(ctx)),
             dsr_fallback_ports: self.dsr.list_fallback_ports(),
             outdated_peers: ctx
@@ -867,6 +881,7 @@ impl Agent {
         problems.extend(self.config_selector.problems(ctx, network, config));
         problems.extend(self.participation.problems(ctx, network));
         problems.extend(self.identity.problem());
+        problems.extend(self.hiding.problem(ctx.node_name()));
         problems.extend(self.peers.problems());
         problems.extend(self.health.problems(ctx, self.peers.agent_without_ranking(ctx)));
         problems.extend(self.dsr.problems(ctx));

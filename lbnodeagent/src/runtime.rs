@@ -334,6 +334,7 @@ impl HostOperations for LinuxHost<'_> {
     async fn snapshot(&mut self) -> Result<KernelSnapshot, KernelError> {
         let snapshot = self.kernel.snapshot().await?;
         self.kernel.correct_routed_vips(&snapshot);
+        self.kernel.correct_hidden_vips(&snapshot);
         self.link_names = snapshot.links.iter().map(|link| link.name.clone()).collect();
         Ok(snapshot)
     }
@@ -344,6 +345,14 @@ impl HostOperations for LinuxHost<'_> {
 
     fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError> {
         self.kernel.ensure_dummy(name)
+    }
+
+    fn ensure_hidden_link(&mut self, alias: &str) -> Result<u32, KernelError> {
+        self.kernel.ensure_hidden_link(alias)
+    }
+
+    fn ignores_arp(&mut self, interface: &str) -> bool {
+        linux::sysctl::ignores_arp_for_hidden_vips(interface)
     }
 
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome {

@@ -257,6 +257,11 @@ spec:
                       localInterface:
                         description: Settings for VIPs on the nodes' own interfaces.
                         properties:
+                          hidden:
+                            description: |-
+                              Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
+                              program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+                            type: boolean
                           noPrefixRoute:
                             description: |-
                               Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
@@ -711,6 +716,11 @@ spec:
                       localInterface:
                         description: Settings for VIPs on the nodes' own interfaces.
                         properties:
+                          hidden:
+                            description: |-
+                              Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
+                              program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+                            type: boolean
                           noPrefixRoute:
                             description: |-
                               Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own

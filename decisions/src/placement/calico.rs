@@ -3,7 +3,8 @@
 //! Once a minute, Calico's default method, `first-found`, takes the first global address of the newest interface whose
 //! name it doesn't skip. That would be a routed VIP on `kube-lb0`, so routed VIPs go to `dummy-lb0` instead. It would
 //! also be a local IPv6 VIP, because Linux lists the newest IPv6 address first. Those VIPs have nowhere else to go, so
-//! they are kept off Calico's link.
+//! they are kept off Calico's link. A local IPv4 VIP is at risk only on a link without a node IP, and is
+//! [hidden](super::hiding) there.
 
 mod daemon_set;
 
@@ -11,13 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
-use crds::lbnodeagent::{CALICO_DUMMY_INTERFACE, DUMMY_INTERFACE};
+use crds::lbnodeagent::{CALICO_DUMMY_INTERFACE, DUMMY_INTERFACE, HIDDEN_INTERFACE};
+use daemon_set::PossibleMethod;
 pub use daemon_set::{CalicoDaemonSet, CalicoDetection, CalicoSettings};
 use ipnet::IpNet;
 
 use crate::placement::dummy_interface::DivertedFamilies;
 use crate::placement::eligibility::{Restriction, RestrictionReason, Scope};
-use crate::placement::kernel::{KernelAddress, KernelSnapshot};
+use crate::placement::kernel::{KernelAddress, KernelSnapshot, Link};
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
@@ -103,6 +105,69 @@ pub fn avoid_adoption(input: &CalicoInput<'_>) -> CalicoDecision {
     decision
 }
 
+/// How Calico detects a node's IPv4 address, as far as that concerns hidden VIPs. The default value means that it
+/// doesn't.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "several methods run during a rollout")]
+pub struct Ipv4Detection {
+    /// The cluster has Calico, but the first read of its DaemonSet hasn't ended.
+    pub is_pending: bool,
+    pub is_unreadable: bool,
+    pub is_first_found: bool,
+    /// The method `interface=` matches the link for hidden VIPs. `skip-interface=` always skips that link, because
+    /// Calico adds the patterns to those of `first-found`.
+    pub sees_hidden_link: bool,
+    /// The networks of the method `cidr=`.
+    pub cidrs: BTreeSet<IpNet>,
+}
+
+/// Summarises the IPv4 methods of the running and future `calico-node` Pods on this node. `previous` is the last
+/// result, which describes the old Pods during a rollout.
+pub fn detect_ipv4(input: &CalicoInput<'_>, previous: &Ipv4Detection) -> Ipv4Detection {
+    let mut detection = Ipv4Detection::default();
+    let CalicoRead::Done(sets) = &input.read else {
+        let is_pending = matches!(input.read, CalicoRead::Pending);
+        detection.is_pending = is_pending && input.has_annotations();
+        detection.is_unreadable = !is_pending && input.has_annotations();
+        return detection;
+    };
+
+    detection.is_first_found = first_found_families(input, sets).contains(&Family::V4);
+    for set in sets.iter().filter(|set| input.is_detected_by(set)) {
+        match &set.possible_ipv4_method {
+            PossibleMethod::NoDetection => {}
+            PossibleMethod::Unreadable => detection.is_unreadable = true,
+            PossibleMethod::Known(method) => {
+                detection.sees_hidden_link |= daemon_set::considers_interface(method, HIDDEN_INTERFACE);
+                detection.cidrs.extend(daemon_set::parse_cidrs(method));
+            }
+        }
+        if set.is_rolling_out {
+            detection.is_unreadable |= previous.is_unreadable;
+            detection.is_first_found |= previous.is_first_found;
+            detection.sees_hidden_link |= previous.sees_hidden_link;
+            detection.cidrs.extend(&previous.cidrs);
+        }
+    }
+    detection
+}
+
+/// Whether `first-found` looks at a link, and would find no IPv4 address of the node before a VIP there.
+pub fn is_unnumbered_candidate(kernel: &KernelSnapshot, link: &Link) -> bool {
+    !daemon_set::is_skipped(&link.name) && !has_own_ipv4(kernel, link)
+}
+
+/// Whether `first-found` would reach a link before it finds an IPv4 address of the node on another one.
+pub fn is_searched_first(kernel: &KernelSnapshot, index: u32) -> bool {
+    let mut newer = kernel.links.iter().filter(|link| link.index > index);
+    !newer.any(|link| !daemon_set::is_skipped(&link.name) && has_own_ipv4(kernel, link))
+}
+
+fn has_own_ipv4(kernel: &KernelSnapshot, link: &Link) -> bool {
+    let mut addresses = kernel.addresses_on(link.index);
+    addresses.any(|address| address.ip.is_ipv4() && address.makes_subnet_usable())
+}
+
 impl CalicoInput<'_> {
     /// Whether Calico has recorded an address on any Node. This Node may have none yet, because it has just joined.
     const fn has_annotations(&self) -> bool {
@@ -122,19 +187,15 @@ impl CalicoInput<'_> {
     fn is_detected_by(&self, set: &CalicoSettings) -> bool {
         let mut selector = set.node_selector.iter();
         let is_selected = selector.all(|(key, value)| self.labels.get(key) == Some(value));
-        let is_in_use = self.has_annotations() || (set.is_in_system_namespace && set.is_backend_known);
-        !self.own_ips.is_empty() || (is_selected && is_in_use)
+        let is_in_use = self.has_annotations() || set.is_backend_known;
+        set.is_in_system_namespace && (!self.own_ips.is_empty() || (is_selected && is_in_use))
     }
 }
 
 /// Returns the IP families that a running or future `calico-node` Pod on this node detects with `first-found`.
 fn first_found_families(input: &CalicoInput<'_>, sets: &[&CalicoSettings]) -> BTreeSet<Family> {
-    // Any tenant can create a DaemonSet with Calico's name, so those in Calico's usual namespaces take precedence.
-    let has_system_set = sets.iter().any(|set| set.is_in_system_namespace);
-    let trusted = sets.iter().filter(|set| set.is_in_system_namespace == has_system_set);
-
     let mut families = BTreeSet::new();
-    for set in trusted.filter(|set| input.is_detected_by(set)) {
+    for set in sets.iter().filter(|set| input.is_detected_by(set)) {
         families.extend(set.first_found_families());
         if !set.is_rolling_out {
             continue;

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::LBNodeAgent;
-use crds::lbnodeagent::{AddressOptions, DUMMY_INTERFACE, LINK_NAME_ADVICE, LocalConfig, is_valid_link_name};
+use crds::lbnodeagent::{
+    AddressOptions, DUMMY_INTERFACE, HIDDEN_INTERFACE, LINK_NAME_ADVICE, LocalConfig, is_valid_link_name,
+};
 use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 use regex::Regex;
@@ -47,6 +49,8 @@ pub struct NodeConfig {
     pub local_addresses: AddressSettings,
     /// Address lifetimes and flags for routed VIPs.
     pub routed_addresses: AddressSettings,
+    /// Whether to hide all local IPv4 VIPs, or none. `None` leaves that to [`hiding`](super::hiding).
+    pub hides_vips: Option<bool>,
 }
 
 /// The lifetimes and flags with which local or routed VIPs are added to an interface.
@@ -208,6 +212,7 @@ impl NodeConfig {
         let garp = config.garp_config.clone().unwrap_or_default();
         let interval = garp.interval.as_ref().map(|_| garp.interval());
         let options = config.address_config.clone().unwrap_or_default();
+        let local_options = options.local_interface.unwrap_or_default();
         Ok(Self {
             local_interfaces,
             extra_interfaces: config.interfaces.clone().unwrap_or_default(),
@@ -219,8 +224,9 @@ impl NodeConfig {
             }),
             verify_before_send: garp.verify_before_send.unwrap_or(true),
             detects_conflicts: config.detect_conflicts.unwrap_or(true),
-            local_addresses: AddressSettings::from_options(options.local_interface.as_ref()),
+            local_addresses: AddressSettings::from_options(Some(&local_options.address)),
             routed_addresses: AddressSettings::from_options(options.dummy_interface.as_ref()),
+            hides_vips: local_options.hidden,
         })
     }
 
@@ -231,6 +237,8 @@ impl NodeConfig {
         let is_local_link = |link| self.is_local_link(link, kernel, node_ips);
         let problem = if !is_valid_link_name(name) {
             format!("dummyInterface {name:?} is not a valid interface name: {LINK_NAME_ADVICE}")
+        } else if name == HIDDEN_INTERFACE {
+            format!("dummyInterface {name:?} is reserved for hidden VIPs: choose another name")
         } else if name != DUMMY_INTERFACE && kernel.link_by_name(name).is_some_and(is_local_link) {
             format!("dummyInterface {name:?} is one of the node's own interfaces: choose a name that isn't in use")
         } else {

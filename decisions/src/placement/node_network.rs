@@ -8,8 +8,10 @@ use crds::Family;
 use crds::pool::AddressRange;
 use ipnet::IpNet;
 
+use crate::placement::calico;
 use crate::placement::dummy_interface::DivertedFamilies;
-use crate::placement::eligibility::{Eligibility, RestrictionReason, Scope, VipKind};
+use crate::placement::eligibility::{Eligibility, Restriction, RestrictionReason, Scope, VipKind};
+use crate::placement::hiding::VipHiding;
 use crate::placement::kernel::{KernelAddress, KernelSnapshot, KernelVips, Link};
 
 #[derive(Clone, Debug, Default)]
@@ -27,6 +29,7 @@ pub struct NodeNetwork {
     /// The ranges that ServiceGroups assign to this node's links. See [`Self::group_ranges`].
     pub assigned_ranges: Vec<GroupRange>,
     pub diverted: DivertedFamilies,
+    pub hiding: VipHiding,
     pub eligibility: Eligibility,
 }
 
@@ -126,10 +129,61 @@ impl NodeNetwork {
             .filter_map(|range| Some((range, self.usable_link_of(range)?)))
     }
 
-    /// A range's link, if it is usable and the range isn't in one of the [`KernelSnapshot::misrouted_subnets`].
+    /// Index of the link for hidden VIPs. It may be newer than the snapshot, or no longer be in use.
+    pub fn hidden_link(&self) -> Option<u32> {
+        let existing = || self.kernel.hidden_link().map(|link| link.index);
+        self.hiding.link.or_else(existing)
+    }
+
+    /// The subnets in which this node holds no VIPs because a program has taken one for the node IP, or would.
+    pub fn withheld_subnets(&self) -> BTreeSet<IpNet> {
+        let of_groups = self.assigned_ranges.iter().filter_map(|range| {
+            let reason = self.eligibility.subnet_release_reason(range.link, range.subnet)?;
+            Some((range.link, range.subnet, reason))
+        });
+        let released = self.released_subnets().into_iter().chain(of_groups);
+        let withheld = released.filter(|(.., reason)| {
+            reason.prevents_adoption() || matches!(reason, RestrictionReason::MistakenForNodeIp(_))
+        });
+        withheld.map(|(_, subnet, _)| subnet).collect()
+    }
+
+    /// The link on which this node would announce a local VIP, even if the link is down or its subnet is released.
+    pub fn uplink_of(&self, vip: IpAddr) -> Option<u32> {
+        let assigned = self.assigned_ranges.iter().find(|range| range.subnet.contains(&vip));
+        let has_subnet = |link: &u32| self.kernel.usable_subnets(*link).iter().any(|net| net.contains(&vip));
+        let mut links = self.kernel.links.iter().map(|link| link.index);
+        assigned.map(|range| range.link).or_else(|| links.find(has_subnet))
+    }
+
+    /// Keeps IPv4 VIPs off the links on which Calico's `first-found` would adopt them, unless they can be hidden.
+    pub fn restrict_exposed_ranges(&self) -> Vec<Restriction> {
+        let is_exposed = |range: &&GroupRange| {
+            let first = range.range.first();
+            self.hiding.calico.is_first_found
+                && first.is_ipv4()
+                && self.hiding.unnumbered_links.contains(&range.link)
+                && calico::is_searched_first(&self.kernel, range.link)
+                && self.hiding.hide(first, range.link, false).is_none()
+        };
+        let scope = |range: &GroupRange| Scope::Subnet(range.link, range.subnet);
+        let exposed = self.assigned_ranges.iter().filter(is_exposed).map(scope);
+        let release = |scope| Restriction::release(scope, RestrictionReason::CalicoFirstFound);
+        exposed.map(release).collect()
+    }
+
+    /// Whether [`Self::restrict_exposed_ranges`] has released a range.
+    pub fn is_kept_from_calico(&self, range: &GroupRange) -> bool {
+        let reason = self.eligibility.release_reason(Scope::Subnet(range.link, range.subnet));
+        !range.is_numbered && reason == Some(RestrictionReason::CalicoFirstFound)
+    }
+
+    /// A range's link, if it is usable, and the range is neither kept from Calico nor in one of the
+    /// [`KernelSnapshot::misrouted_subnets`].
     pub(super) fn usable_link_of(&self, range: &GroupRange) -> Option<&Link> {
         let mut misrouted = self.kernel.misrouted_subnets.iter();
-        if misrouted.any(|(link, subnet)| *link == range.link && range.range.is_inside(*subnet)) {
+        let is_misrouted = misrouted.any(|(link, subnet)| *link == range.link && range.range.is_inside(*subnet));
+        if is_misrouted || self.is_kept_from_calico(range) {
             return None;
         }
         self.kernel.link(range.link).filter(|link| self.is_usable(link))

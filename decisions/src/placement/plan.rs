@@ -37,7 +37,9 @@ use crds::{Announce, Family, Pool};
 pub use group_index::{GroupIndex, NodeRanking};
 pub use group_links::GroupLinkSelector;
 use interfaces::LocalSubnets;
-pub use interfaces::{local_macs, local_subnets, subnets_by_interface, unnumbered_subnets, unused_interfaces};
+pub use interfaces::{
+    ipv4_uplinks, local_macs, local_subnets, subnets_by_interface, unnumbered_subnets, unused_interfaces,
+};
 use ipnet::IpNet;
 pub use label_digests::LabelDigests;
 pub use next_hops::{rehash_breaks_connections, select_next_hops, spans_subnets};
@@ -62,6 +64,7 @@ use crate::placement::config::NodeConfig;
 use crate::placement::conflict::ConflictDetector;
 use crate::placement::election::ElectionCache;
 use crate::placement::eligibility::{RestrictionEffect, RestrictionReason, Scope, VipKind};
+use crate::placement::hiding::{HiddenVip, Platform};
 use crate::placement::holders::HolderTable;
 use crate::placement::kernel::{KernelAddress, VipAddress};
 use crate::placement::neighbor::frame::Mac;
@@ -286,9 +289,20 @@ pub enum ReservedBy {
 /// A VIP and the interface on which this node places it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InterfaceVip {
-    /// The address as it should be added to the kernel.
+    /// The address on `interface`. For a hidden VIP, the kernel gets [`Self::kernel_address`] instead.
     pub address: VipAddress,
     pub interface: SmolStr,
+    pub hidden: Option<HiddenVip>,
+}
+
+impl InterfaceVip {
+    /// The address as it should be added to the kernel.
+    pub const fn kernel_address(&self) -> VipAddress {
+        match self.hidden {
+            Some(hidden) => self.address.hidden_on(hidden.link),
+            None => self.address,
+        }
+    }
 }
 
 /// The planner's result, either for all VIPs or for a subset.
@@ -330,8 +344,16 @@ impl VipPlan {
         self.placements
             .values()
             .filter_map(Placement::announced)
-            .map(|placed| placed.address)
+            .map(InterfaceVip::kernel_address)
             .collect()
+    }
+
+    /// Replaces the link of a hidden VIP with the link on which the VIP is announced.
+    pub fn to_uplink(&self, (link, ip): LinkAddress) -> LinkAddress {
+        match self.placements.get(&ip) {
+            Some(Placement::Local(placed)) if placed.kernel_address().link == link => (placed.address.link, ip),
+            _ => (link, ip),
+        }
     }
 
     /// Returns two sets: all local VIPs whose election this node has won, and the subset that can't be announced until
@@ -565,10 +587,16 @@ fn place_routed(input: &PlanInput<'_>, subnets: &LocalSubnets, shared: &SharedVi
     let Some(link) = network.kernel.link_by_name(interface) else {
         return Placement::Unannounced(UnannouncedReason::NoDummy);
     };
-    let address = VipAddress::routed(link.index, vip, shared.policy.routed_prefix());
+    let prefix_len = shared.policy.routed_prefix();
+    let address = VipAddress {
+        is_link_scoped: network.hiding.narrows_scope(vip, prefix_len),
+        enforces_scope: matches!(network.hiding.platform, Some(Platform::Talos { .. })),
+        ..VipAddress::routed(link.index, vip, prefix_len)
+    };
     Placement::Routed(InterfaceVip {
         address: input.config.routed_addresses.apply_to_routed(address),
         interface: link.name.as_str().into(),
+        hidden: None,
     })
 }
 

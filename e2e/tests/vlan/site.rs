@@ -38,7 +38,7 @@ pub(crate) async fn run_script(lab: &Lab, ns: &str, script: &str) -> Result<Stri
     lab.exec(ns, ["sh", "-ec", script]).await
 }
 
-pub(super) async fn run_on_nodes(lab: &Lab, script: &str) -> Result<()> {
+pub(crate) async fn run_on_nodes(lab: &Lab, script: &str) -> Result<()> {
     for node in lab.nodes() {
         run_script(lab, &node.ns, script).await?;
     }
@@ -175,7 +175,7 @@ pub(crate) async fn wait_for_answers(lab: &Lab, clients: &[&str], vips: &[&str])
 }
 
 /// The same with each `rp_filter`, after all hosts have forgotten their neighbours. It stays strict.
-pub(super) async fn wait_for_answers_with_each_rp_filter(lab: &Lab, clients: &[&str], vips: &[&str]) -> Result<()> {
+pub(crate) async fn wait_for_answers_with_each_rp_filter(lab: &Lab, clients: &[&str], vips: &[&str]) -> Result<()> {
     for value in RP_FILTERS {
         set_rp_filter(lab, value).await?;
         for ns in lab

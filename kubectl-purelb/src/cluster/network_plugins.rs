@@ -11,11 +11,13 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::Api;
 use kube::{Client, ResourceExt};
 
-use super::api_client::{get_object, list_by_field, object_key};
+use super::api_client::{get_object, list_by_field, list_newest_version, object_key};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkPlugins {
     pub calico: Vec<CalicoDetection>,
+    /// Whether Calico has a `BGPPeer`, to which it may advertise routed VIPs.
+    pub has_calico_peers: bool,
     /// The IP families for which Cilium uses eBPF masquerading. Each comes with the name of the `ConfigMap` that
     /// enables it, such as `kube-system/cilium-config`.
     pub cilium_masquerade: Vec<(Family, String)>,
@@ -67,8 +69,15 @@ pub(crate) async fn read_network_plugins(client: &Client) -> kube::Result<Networ
     let cilium_mode = cilium_config.as_ref().and_then(load_balancer_mode);
 
     Ok(NetworkPlugins {
+        has_calico_peers: !calico.is_empty() && has_calico_peers(client).await,
         calico: calico.iter().flat_map(CalicoDetection::from_daemonset).collect(),
         cilium_masquerade: cilium_config.iter().flat_map(ebpf_masquerade).collect(),
         cilium_mode,
     })
+}
+
+/// Returns false if the user may not list the peers.
+async fn has_calico_peers(client: &Client) -> bool {
+    let peers = list_newest_version(client, "crd.projectcalico.org", &["v1"], "BGPPeer", "").await;
+    peers.is_ok_and(|(_, peers)| !peers.is_empty())
 }

@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Result, bail};
 use crds::event::sanitize_line;
 use crds::lbnode::DsrStatus;
+use crds::lbnodeagent::HIDDEN_INTERFACE;
 use crds::record::ServiceRecord;
 use crds::service::{ingress, is_load_balancer};
 use crds::servicegroup::Group;
@@ -18,6 +19,7 @@ use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::request::ParsedService;
 use decisions::endpoint_slice::{TCP, UDP};
 use decisions::placement::eligibility::RestrictionReason;
+use decisions::placement::hiding::{HidingObstacle, HidingReason};
 use decisions::placement::plan::{DsrMode, ManagedService, UnannouncedReason, prefers_pod_node};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
@@ -41,11 +43,12 @@ const MAX_LISTED_PORTS: usize = 6;
 
 /// The facts that `explain` shows, in display order. Each entry has a JSON label, a title, and a flag that marks the
 /// fact as a detail. For a healthy Service, details are shown only with `-o wide`.
-const FACT_TITLES: [(&str, &str, bool); 14] = [
+const FACT_TITLES: [(&str, &str, bool); 15] = [
     ("asked", "Request", true),
     ("given", "Address", false),
     ("group", "Group", false),
     ("announced", "Node", false),
+    ("hidden", "Hidden", false),
     ("standby", "Standby", false),
     ("election", "Election", true),
     ("no part", "Ineligible", true),
@@ -203,6 +206,7 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
     for vip in &managed.vips {
         let prefix = text_if(managed.vips.len() > 1, format!("{}: ", vip.ip));
         facts.add("announced", prefix + &describe_announcement(view, vip, has_split_brain));
+        add_hiding_fact(facts, view, vip);
         if vip.announcement != AnnouncementState::External && knows_nodes {
             add_election_facts(facts, view, vip);
             add_held_back_nodes(facts, view, vip.ip);
@@ -442,6 +446,25 @@ fn describe_announcement(view: &ClusterView<'_>, vip: &AssignedVip, has_split_br
         AnnouncementState::Nobody { message, .. } => format!("none: {message}"),
         AnnouncementState::Unreported => "none yet".to_owned(),
         AnnouncementState::External => "left to another program, because no agents are installed".to_owned(),
+    }
+}
+
+/// Says why the owner hides a VIP, or can't.
+fn add_hiding_fact(facts: &mut FactList, view: &ClusterView<'_>, vip: &AssignedVip) {
+    let owner = vip.announcement.owner().and_then(|owner| view.agents.get(owner));
+    let Some(status) = owner.and_then(|owner| owner.status).filter(|_| vip.ip.is_ipv4()) else {
+        return;
+    };
+    let ip = vip.ip;
+    let mut announced = status.announcing.iter().flat_map(|entry| &entry.addresses);
+    let entry = announced.find(|entry| entry.ip.parse() == Ok(ip));
+
+    if let Some(reason) = entry.and_then(|entry| entry.hidden.as_deref()) {
+        let cause = reason.parse().map_or(reason, |it: HidingReason| it.description());
+        facts.add("hidden", format!("{ip} is on {HIDDEN_INTERFACE}, because {cause}"));
+    } else if let Some(obstacle) = entry.and(status.hiding.as_ref()).and_then(|it| it.obstacle.as_deref()) {
+        let cause = obstacle.parse().map_or(obstacle, |it: HidingObstacle| it.description());
+        facts.add("hidden", format!("{ip} can't be hidden, because {cause}"));
     }
 }
 

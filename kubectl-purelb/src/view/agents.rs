@@ -111,6 +111,18 @@ impl AgentView<'_> {
         [self.numbered_subnets(), self.unnumbered_subnets()].concat()
     }
 
+    /// Returns the subnets in which the node announces no VIPs, because a program would take one for the node IP.
+    pub(crate) fn withheld_subnets(&self) -> impl Iterator<Item = IpNet> {
+        let subnets = self.status.into_iter().flat_map(|status| &status.withheld_subnets);
+        subnets.filter_map(|subnet| subnet.parse().ok())
+    }
+
+    /// The `hidden` field of the node's LBNodeAgent.
+    pub(crate) fn hidden_setting(&self) -> Option<bool> {
+        let options = self.config?.spec.local.as_ref()?.address_config.as_ref()?;
+        options.local_interface.as_ref()?.hidden
+    }
+
     fn parse_subnets(&self, field: impl Fn(&Interface) -> &Vec<String>) -> Vec<(&str, IpNet)> {
         let interfaces = self.status.iter().flat_map(|status| &status.interfaces);
         let subnets = interfaces.flat_map(|interface| {

@@ -1,6 +1,6 @@
 //! Findings about distributions of Kubernetes.
 
-use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
+use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, KubeProxyConfig};
 use kubectl_purelb::commands::check::manifests::CheckedManifests;
 use kubectl_purelb::commands::check::{check_before_install, check_manifests};
 use kubectl_purelb::view::ClusterView;
@@ -10,6 +10,8 @@ use crate::fixtures::{cluster_with, codes_and_objects, finding_message, parse_in
 const TALOS: &str = "osImage: Talos (v1.13.9)";
 const MICROK8S: &str = "labels: {microk8s.io/cluster: 'true'}";
 const OPENSHIFT: &str = "labels: {node.openshift.io/os_id: rhcos}, annotations: {k8s.ovn.org/node-subnets: x}";
+const LOW: &str = "local: {v4pool: {pool: 192.168.1.2-192.168.1.9}}";
+const ROUTED: &str = "remote: {v4pool: {pool: 10.200.0.0/24, subnet: 10.200.0.0/24}}";
 
 fn node(metadata: &str, info: &str) -> String {
     format!(
@@ -29,9 +31,8 @@ fn new_cluster(metadata: &str, info: &str) -> ClusterSnapshot {
 #[test]
 fn settings_are_named_before_the_installation() {
     for (metadata, info, setting, is_warning) in [
-        ("", TALOS, "nodeIP.validSubnets", true),
+        ("", TALOS, "loadBalancerSourceRanges", true),
         ("", TALOS, "NetworkRuleConfig", true),
-        (MICROK8S, "", "no-cert-reissue", true),
         (OPENSHIFT, "", "SCC privileged", true),
         ("", "kubeletVersion: v1.36.1+k3s1", "--disable=servicelb", false),
         ("", "kubeletVersion: v1.36.1+rke2r1", "spc_t", false),
@@ -46,6 +47,8 @@ fn settings_are_named_before_the_installation() {
 
     let mut joined = new_cluster(MICROK8S, "");
     joined.nodes.extend(joined.nodes.clone());
+    let single = new_cluster(MICROK8S, "");
+    assert_eq!(check_before_install(&ClusterView::new(&single)).findings, []);
     for cluster in [joined, new_cluster("", "kubeletVersion: v1.36.1")] {
         assert_eq!(check_before_install(&ClusterView::new(&cluster)).findings, []);
     }
@@ -54,15 +57,18 @@ fn settings_are_named_before_the_installation() {
 #[test]
 fn harmful_pool_is_reported_before_it_is_applied() {
     for (metadata, info, spec, expected) in [
+        ("", TALOS, ROUTED, false),
         (
             "",
             TALOS,
-            "remote: {v4pool: {pool: 10.200.0.0/24, subnet: 10.200.0.0/24}}",
+            "remote: {v4pool: {pool: 10.200.0.0/24, subnet: 10.200.0.0/24, aggregation: default}}",
             true,
         ),
-        ("", TALOS, "local: {v4pool: {pool: 192.168.1.2-192.168.1.9}}", true),
+        ("", TALOS, LOW, false),
         ("", TALOS, "local: {v4pool: {pool: 192.168.1.64/28}}", false),
-        (MICROK8S, "", "local: {v4pool: {pool: 192.168.1.64/28}}", true),
+        (MICROK8S, "", LOW, false),
+        (MICROK8S, "", ROUTED, true),
+        (MICROK8S, "", "local: {v6pool: {pool: 'fd00::1:0/112'}}", true),
         (OPENSHIFT, "", "local: {v4pool: {pool: 192.168.1.64/28}}", false),
         (
             OPENSHIFT,
@@ -71,12 +77,27 @@ fn harmful_pool_is_reported_before_it_is_applied() {
             true,
         ),
     ] {
-        let group =
-            format!("{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: x}}, spec: {{{spec}}}}}");
-        let files = CheckedManifests::from_documents(&parse_input(&group).unwrap());
-        let cluster = new_cluster(metadata, info);
-        let text = render_table(&check_manifests(&ClusterView::new(&cluster), &files, "purelb"));
+        let text = check_group(&new_cluster(metadata, info), spec);
         assert_eq!(text.contains("PLB226"), expected, "{spec}: {text}");
+    }
+}
+
+fn check_group(cluster: &ClusterSnapshot, spec: &str) -> String {
+    let group = format!("{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: x}}, spec: {{{spec}}}}}");
+    let files = CheckedManifests::from_documents(&parse_input(&group).unwrap());
+    render_table(&check_manifests(&ClusterView::new(cluster), &files, "purelb"))
+}
+
+#[test]
+fn local_pool_needs_the_guide_with_strict_arp() {
+    for (metadata, info, setting) in [("", TALOS, "nodeIP.validSubnets"), (MICROK8S, "", "no-cert-reissue")] {
+        let mut cluster = new_cluster(metadata, info);
+        cluster.kube_proxy = Some(KubeProxyConfig {
+            mode: "ipvs".to_owned(),
+            strict_arp: true,
+        });
+        let text = check_group(&cluster, LOW);
+        assert!(text.contains("PLB226") && text.contains(setting), "{text}");
     }
 }
 

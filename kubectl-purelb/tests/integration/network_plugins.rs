@@ -101,6 +101,60 @@ fn calico_method_is_reported_if_it_can_choose_a_vip() {
 }
 
 #[test]
+fn calico_cidr_is_reported_if_it_would_adopt_from_a_pool() {
+    const VLAN_GROUP: &str = "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: dmz, namespace: purelb},
+        spec: {local: {interface: eth0.56, v4pool: {pool: 10.56.0.64/28, subnet: 10.56.0.0/24}}}}";
+    const IPV4: &str = "IP=autodetect IP_AUTODETECTION_METHOD=cidr=";
+    const IPV6: &str = "IP6=autodetect IP6_AUTODETECTION_METHOD=cidr=";
+
+    for (group, method, cidrs, expected) in [
+        (ROUTED_GROUP, IPV4, "10.0.0.0/8,198.18.0.0/15", true),
+        (ROUTED_GROUP, IPV4, "10.0.0.0/8", false),
+        (VLAN_GROUP, IPV4, "10.0.0.0/8", true),
+        (VLAN_GROUP, IPV4, "10.0.0.0/16", false),
+        (IPV6_GROUP, IPV6, "fd00::/64", true),
+        (IPV6_GROUP, IPV6, "fd00::/112", false),
+    ] {
+        let mut cluster = with_calico(cluster_with(&[group]), &format!("{method}{cidrs}"));
+        assert_eq!(has_code(&cluster, "PLB221"), expected, "{cidrs}: {group}");
+
+        cluster.lbnodes.clear();
+        let findings = preinstall_findings(&ClusterView::new(&cluster));
+        let is_reported = findings.iter().any(|finding| finding.code.name() == "PLB221");
+        assert_eq!(is_reported, expected, "without agents, {cidrs}: {group}");
+    }
+}
+
+#[test]
+fn subnet_that_is_kept_from_calico_is_not_reported_as_missing() {
+    const GROUP: &str = "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: dmz, namespace: purelb},
+        spec: {local: {interface: eth0.56, v4pool: {pool: 10.56.0.64/28, subnet: 10.56.0.0/24}}}}";
+    let mut cluster = with_calico(cluster_with(&[GROUP]), "IP=autodetect");
+    assert!(has_code(&cluster, "PLB301") && !has_code(&cluster, "PLB221"));
+
+    agent_status(&mut cluster, 0).withheld_subnets = vec!["10.56.0.0/24".to_owned()];
+    assert!(!has_code(&cluster, "PLB301"));
+    assert!(finding_message(&cluster, "PLB221").contains("a VIP in 10.56.0.0/24"));
+}
+
+#[test]
+fn routed_service_counts_once_and_calicos_peers_count_as_a_daemon() {
+    const GROUP: &str = "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: routed, namespace: purelb},
+        spec: {remote: {v4pool: {pool: 198.18.7.0/24, subnet: 198.18.7.0/24},
+                        v6pool: {pool: 'fd07::/112', subnet: 'fd07::/112'}}}}";
+    const SERVICE: &str = "{apiVersion: v1, kind: Service,
+        metadata: {name: dual, namespace: default,
+                   annotations: {purelb.io/allocated-by: PureLB, purelb.io/allocated-from: routed}},
+        spec: {type: LoadBalancer, clusterIP: 10.96.0.9, ipFamilies: [IPv4, IPv6], ports: [{port: 80}]},
+        status: {loadBalancer: {ingress: [{ip: 198.18.7.1}, {ip: 'fd07::1'}]}}}";
+    let mut cluster = cluster_with(&[GROUP, SERVICE]);
+    assert!(finding_message(&cluster, "PLB306").contains("cannot reach 1 Service:"));
+
+    cluster.network_plugins.has_calico_peers = true;
+    assert!(!has_code(&cluster, "PLB306"));
+}
+
+#[test]
 fn calico_default_is_reported_only_for_ipv6_before_the_installation() {
     let cluster = ClusterSnapshot {
         nodes: healthy_cluster().nodes,

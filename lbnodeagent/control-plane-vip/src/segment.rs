@@ -155,6 +155,7 @@ mod tests {
             mac: Some([2; 6]),
             mtu: None,
             master: (name == "port0").then(|| index("br0")),
+            alias: String::new(),
         });
         let entries = entries.iter().map(|entry| {
             let words: Vec<&str> = entry.split(' ').collect();

@@ -11,6 +11,7 @@ mod address_cache;
 mod address_changes;
 mod batch_socket;
 mod dummy_link;
+mod hidden_vips;
 mod link_tracker;
 mod netlink_client;
 mod notifications;

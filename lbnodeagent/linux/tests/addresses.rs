@@ -5,6 +5,8 @@
 extern crate lbnodeagent_linux as linux;
 
 mod common;
+#[path = "addresses/hidden.rs"]
+mod hidden;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crds::LBNodeAgent;
 use crds::event::Notice;
-use crds::lbnodeagent::{CALICO_DUMMY_INTERFACE, DUMMY_INTERFACE, LocalConfig};
+use crds::lbnodeagent::{CALICO_DUMMY_INTERFACE, DUMMY_INTERFACE, HIDDEN_INTERFACE, LocalConfig};
 use crds::problem::NodeProblem;
 use dataplane::kube_proxy::CILIUM_INTERFACE;
 use decisions::placement::config::{self, ConfigError, NodeConfig, namespaced_name};
@@ -175,6 +175,7 @@ impl ConfigSelector {
             CILIUM_INTERFACE,
             CALICO_EBPF_INTERFACE,
             CALICO_DUMMY_INTERFACE,
+            HIDDEN_INTERFACE,
             IPVS_INTERFACE,
         ]);
         for config in cluster.agents().filter_map(|agent| agent.spec.local.as_ref()) {

@@ -21,6 +21,7 @@ use liveness::timers::HANDOVER_DELAY;
 
 use super::Agent;
 use super::effect::Effect;
+use super::guards::hiding_guard::recorded_adoption;
 use super::host_operations::HostOperations;
 use super::job_scheduler::lbnode_write_job;
 
@@ -148,6 +149,9 @@ impl Agent {
         if let Some(wait) = router_wait.max(neighbor_wait).filter(|_| has_peers) {
             self.effects.push(Effect::Sleep(wait));
         }
+        if retained_local == 0 && (recorded_adoption(kernel).is_none() || !host.expects_restart().await) {
+            self.hiding.remove_link(kernel, &mut self.effects);
+        }
         if retained_routed == 0 {
             self.config_selector.remove_dummy(&mut self.effects);
             // The empty `dummy-lb0` tells the next agent where routed VIPs belong, in case it can't read Calico's method.
@@ -170,7 +174,10 @@ impl Agent {
         let frame_spacing = Duration::from_secs(1).checked_div(settings.arp_burst_rate)?;
         let schedule = self.last_sync.as_ref()?.config.announcements?;
 
-        let to_target = |address: &KernelAddress| AnnounceTarget::new(kernel.link(address.link)?, address.ip);
+        let to_target = |address: &KernelAddress| {
+            let (uplink, ip) = self.vips.plan().to_uplink((address.link, address.ip));
+            AnnounceTarget::new(kernel.link(uplink)?, ip)
+        };
         let frames = addresses
             .iter()
             .filter_map(to_target)

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bgp::status::{DaemonSocket, UnadvertisedCause};
 use crds::lbnode::{
-    AddressConflict, AnnouncedAddress, AnnouncementProblem, AnnouncingInterface, Interface, LBNodeStatus, MAX_MOVES,
-    MAX_TEXT_BYTES, MAX_VIPS, RoutingDaemon, UnannouncedAddress, VipMove,
+    AddressConflict, AnnouncedAddress, AnnouncementProblem, AnnouncingInterface, Interface, LBNodeStatus,
+    MAX_HOST_ADDRESSES, MAX_MOVES, MAX_TEXT_BYTES, MAX_VIPS, RoutingDaemon, UnannouncedAddress, VipMove,
 };
 use crds::lbnodeagent::CALICO_DUMMY_INTERFACE;
 use crds::problem::{NodeProblem, ProblemReason};
@@ -141,6 +141,7 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
         addresses: to_strings(input.network.kernel.foreign_addresses()),
         api_address: held_control_plane_vip(input),
         routing_daemon: input.routing.cloned(),
+        withheld_subnets: to_strings(input.network.withheld_subnets().iter().take(MAX_HOST_ADDRESSES)),
         dummy_interfaces: list_dummy_interfaces(input),
         moves: input.history.moves.iter().take(MAX_MOVES).cloned().collect(),
         ..LBNodeStatus::default()
@@ -234,6 +235,7 @@ fn held_control_plane_vip(input: &StatusInput<'_>) -> Option<AnnouncingInterface
     let addresses = input.network.kernel.api_addresses().map(|address| AnnouncedAddress {
         ip: address.ip.to_string(),
         since: input.history.announced_since(address.ip).map(Time),
+        hidden: None,
     });
     Some(AnnouncingInterface {
         interface: link.name.clone(),
@@ -264,10 +266,11 @@ fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
                 if listed < MAX_VIPS {
                     listed += 1;
                     let (ip, since) = (ip.to_string(), input.history.announced_since(*ip).map(Time));
+                    let hidden = placed.hidden.map(|hidden| hidden.reason.to_string());
                     announced
                         .entry(&placed.interface)
                         .or_default()
-                        .push(AnnouncedAddress { ip, since });
+                        .push(AnnouncedAddress { ip, since, hidden });
                 }
             }
             Placement::Routed(_) => status.routed += 1,
@@ -373,7 +376,7 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
             format!(
                 "node {node} doesn't announce {ip}, because {}. {}",
                 reason.description(),
-                IdentityProgram::Calico.advice(Family::V6)
+                IdentityProgram::Calico.advice(Family::of(ip))
             ),
         ),
         UnannouncedReason::Restricted(RestrictionEffect::Release, reason) => explain_release(input, ip, reason),
@@ -557,6 +560,7 @@ mod tests {
         InterfaceVip {
             address: VipAddress::local(2, ip(vip), 24),
             interface: interface.into(),
+            hidden: None,
         }
     }
 

@@ -13,6 +13,7 @@ use kube::{Resource, ResourceExt};
 use serde::Deserialize;
 
 use crate::lists::parse_valid;
+use crate::placement::hiding::is_talos_image;
 use crate::placement::node_identity::{IdentityProgram, annotated_identities};
 use crate::placement::plan::LabelDigests;
 
@@ -78,10 +79,17 @@ struct RawTaint {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 struct RawStatus {
     addresses: Option<Vec<NodeAddress>>,
     conditions: Option<Vec<RawCondition>>,
+    node_info: Option<RawNodeInfo>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct RawNodeInfo {
+    os_image: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -98,6 +106,7 @@ impl From<RawNode> for SlimNode {
         let status = raw.status.unwrap_or_default();
         let addresses = status.addresses.unwrap_or_default();
         let conditions = status.conditions.unwrap_or_default();
+        let os_image = status.node_info.and_then(|info| info.os_image);
         let has_taint = |key: &str| spec.taints.iter().flatten().any(|taint| taint.key == key);
         let pod_cidrs = spec.pod_cidrs.iter().flatten();
         let annotations = raw.metadata.annotations.unwrap_or_default();
@@ -118,6 +127,7 @@ impl From<RawNode> for SlimNode {
                 is_cordoned: spec.unschedulable == Some(true),
                 lacks_network: conditions.iter().any(reports_no_network) || has_taint(CILIUM_NOT_READY_TAINT),
                 is_shutting_down: ready_messages.any(|message| message.contains(SHUTDOWN_MESSAGE)),
+                is_talos: os_image.as_deref().is_some_and(is_talos_image),
                 plugin_ips: annotated_identities(&annotations).collect(),
                 internal_ips: addresses_of_type(&addresses, "InternalIP"),
                 external_ips: addresses_of_type(&addresses, "ExternalIP"),
@@ -150,6 +160,7 @@ pub struct CachedNode {
     pub lacks_network: bool,
     /// Whether the kubelet is stopping all Pods for a graceful node shutdown.
     pub is_shutting_down: bool,
+    pub is_talos: bool,
     /// The addresses that CNI plugins have chosen as the node IP.
     pub plugin_ips: Box<[(IdentityProgram, IpAddr)]>,
     pub internal_ips: Box<[IpAddr]>,
@@ -170,7 +181,7 @@ impl CachedNode {
     pub(crate) fn has_same_state(&self, other: &Self) -> bool {
         let flags = |node: &Self| (node.has_exclude_label, node.is_to_be_deleted, node.lacks_network);
         (flags(self), &self.uid, &self.plugin_ips) == (flags(other), &other.uid, &other.plugin_ips)
-            && self.is_cordoned == other.is_cordoned
+            && (self.is_cordoned, self.is_talos) == (other.is_cordoned, other.is_talos)
             && (&self.internal_ips, &self.external_ips, &self.pod_networks)
                 == (&other.internal_ips, &other.external_ips, &other.pod_networks)
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crds::Family;
+use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Resource, ResourceExt};
@@ -20,7 +21,7 @@ const DETECTION_VARIABLES: [(Family, &str, &str); 2] = [
     (Family::V4, "IP", "IP_AUTODETECTION_METHOD"),
     (Family::V6, "IP6", "IP6_AUTODETECTION_METHOD"),
 ];
-/// The namespaces that Calico's manifests and its operator use.
+/// The namespaces that Calico's manifests and its operator use. Elsewhere, any tenant could create the DaemonSet.
 const SYSTEM_NAMESPACES: [&str; 2] = ["kube-system", "calico-system"];
 /// The name prefixes of the interfaces that `first-found` and `skip-interface` ignore.
 const SKIPPED_INTERFACE_PREFIXES: [&str; 19] = [
@@ -66,12 +67,23 @@ pub struct CalicoSettings {
     /// The method for each IP family in which Calico keeps detecting. A family is left out if one of its variables
     /// comes from another object.
     pub(super) methods: BTreeMap<Family, String>,
+    /// The method with which Calico may keep detecting the IPv4 address, even if `IP` comes from another object.
+    pub(super) possible_ipv4_method: PossibleMethod,
     pub(super) node_selector: BTreeMap<String, String>,
     pub(super) is_in_system_namespace: bool,
     /// False if the backend comes from a `ConfigMap`, as in Calico's manifests. It could then be `none`.
     pub(super) is_backend_known: bool,
     /// Whether Pods from an older template may still be running.
     pub(super) is_rolling_out: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum PossibleMethod {
+    #[default]
+    NoDetection,
+    Known(String),
+    /// The method comes from another object.
+    Unreadable,
 }
 
 impl CalicoSettings {
@@ -167,6 +179,17 @@ impl RawContainer {
         let method = if method.is_empty() { FIRST_FOUND } else { method };
         (self.variable(switch)? == "autodetect").then(|| method.to_owned())
     }
+
+    fn possible_method(&self, switch: &str, method: &str) -> PossibleMethod {
+        if self.variable(switch).is_some_and(|value| value != "autodetect") {
+            return PossibleMethod::NoDetection;
+        }
+        match self.variable(method) {
+            None => PossibleMethod::Unreadable,
+            Some("") => PossibleMethod::Known(FIRST_FOUND.to_owned()),
+            Some(method) => PossibleMethod::Known(method.to_owned()),
+        }
+    }
 }
 
 impl From<RawDaemonSet> for CalicoDaemonSet {
@@ -178,10 +201,13 @@ impl From<RawDaemonSet> for CalicoDaemonSet {
         // With the backend `none`, Calico only enforces policies, and never looks for the node IP.
         let backend = container.variable("CALICO_NETWORKING_BACKEND");
         let variables = DETECTION_VARIABLES.into_iter().filter(|_| backend != Some("none"));
+        let ipv4 = variables.clone().find(|(family, ..)| *family == Family::V4);
+        let possible_ipv4_method = ipv4.map(|(_, switch, name)| container.possible_method(switch, name));
         let methods = variables.filter_map(|(family, switch, name)| Some((family, container.method(switch, name)?)));
 
         let settings = CalicoSettings {
             methods: methods.collect(),
+            possible_ipv4_method: possible_ipv4_method.unwrap_or_default(),
             node_selector: pod.node_selector,
             is_in_system_namespace: SYSTEM_NAMESPACES.contains(&metadata.namespace.as_deref().unwrap_or_default()),
             is_backend_known: backend.is_some(),
@@ -210,7 +236,11 @@ pub struct CalicoDetection {
 }
 
 impl CalicoDetection {
+    /// Returns nothing for a DaemonSet outside Calico's usual namespaces.
     pub fn from_daemonset(daemonset: &CalicoDaemonSet) -> Vec<Self> {
+        if !daemonset.settings.is_in_system_namespace {
+            return Vec::new();
+        }
         let to_detection = |(family, method): (&Family, &String)| Self {
             daemonset: format!("{}/{}", daemonset.namespace().unwrap_or_default(), daemonset.name_any()),
             family: *family,
@@ -225,11 +255,12 @@ impl CalicoDetection {
 
     /// Whether Calico looks at an interface. It starts with the newest one, which is usually the dummy interface.
     pub fn considers_interface(&self, name: &str) -> bool {
-        match self.method.split_once('=') {
-            Some(("interface", patterns)) => matches_any_pattern(name, patterns),
-            Some(("skip-interface", patterns)) => !is_skipped(name) && !matches_any_pattern(name, patterns),
-            _ => self.is_first_found() && !is_skipped(name),
-        }
+        considers_interface(&self.method, name)
+    }
+
+    /// The networks of the method `cidr=`, which looks for an address in them on all interfaces.
+    pub fn cidrs(&self) -> impl Iterator<Item = IpNet> {
+        parse_cidrs(&self.method)
     }
 
     /// Whether Calico may choose a local VIP. It takes an interface's first address, and Linux lists the oldest IPv4
@@ -238,6 +269,20 @@ impl CalicoDetection {
         let (kind, _) = self.method.split_once('=').unwrap_or((&self.method, ""));
         self.family == Family::V6 && [FIRST_FOUND, "interface", "skip-interface"].contains(&kind)
     }
+}
+
+/// Whether a method that selects interfaces by name looks at this one.
+pub(super) fn considers_interface(method: &str, name: &str) -> bool {
+    match method.split_once('=') {
+        Some(("interface", patterns)) => matches_any_pattern(name, patterns),
+        Some(("skip-interface", patterns)) => !is_skipped(name) && !matches_any_pattern(name, patterns),
+        _ => method == FIRST_FOUND && !is_skipped(name),
+    }
+}
+
+pub(super) fn parse_cidrs(method: &str) -> impl Iterator<Item = IpNet> {
+    let list = method.strip_prefix("cidr=").unwrap_or_default();
+    list.split(',').filter_map(|text| text.trim().parse().ok())
 }
 
 /// Whether `first-found` ignores an interface.

@@ -3,7 +3,6 @@ use RestrictionReason::{CalicoFirstFound, CalicoUnread};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::placement::kernel::Link;
 
 const BOTH: &str = "IP=autodetect IP6=autodetect";
 const FIXED: &str = "IP=autodetect IP_AUTODETECTION_METHOD=kubernetes-internal-ip IP6=autodetect \
@@ -102,9 +101,13 @@ impl Node {
     }
 
     fn decide(self, read: CalicoRead<'_>) -> CalicoDecision {
+        self.evaluate(read, avoid_adoption)
+    }
+
+    fn evaluate<T>(self, read: CalicoRead<'_>, rule: impl FnOnce(&CalicoInput<'_>) -> T) -> T {
         let ips = |text: &str| -> Vec<IpAddr> { text.split_whitespace().map(|ip| ip.parse().unwrap()).collect() };
         let previous = self.previous.map(families);
-        avoid_adoption(&CalicoInput {
+        rule(&CalicoInput {
             read,
             previous_first_found: previous.as_ref(),
             dummy_interface: self.dummy_interface,
@@ -194,9 +197,9 @@ fn daemon_set_counts_only_where_calico_runs() {
 
     let (new_node, no_calico) = (NODE.ips("", "10.0.0.2"), NODE.ips("", ""));
     for (node, namespace, variables, os, expected) in [
-        (NODE, "network", BOTH, "linux", true),
+        (NODE, "tenant", BOTH, "linux", false),
         (NODE, "kube-system", BOTH, "other", true),
-        (new_node, "network", FROM_CONFIG_MAP, "linux", true),
+        (new_node, "kube-system", FROM_CONFIG_MAP, "linux", true),
         (new_node, "kube-system", BOTH, "other", false),
         (no_calico, "calico-system", BOTH, "linux", true),
         (no_calico, "kube-system", FROM_CONFIG_MAP, "linux", false),
@@ -328,5 +331,86 @@ fn local_ipv6_vips_stay_off_the_link_with_calicos_address() {
         let mut expected = vec![Restriction::keep_only_ipv6(link, CalicoFirstFound)];
         expected.extend(released.map(release));
         assert_eq!(node.with(&settings(BOTH)).restrictions, expected, "{node:?}");
+    }
+}
+
+/// Lists the properties of a detection.
+fn describe(detection: &Ipv4Detection) -> String {
+    let flags = [
+        (detection.is_pending, "pending"),
+        (detection.is_unreadable, "unreadable"),
+        (detection.is_first_found, "first-found"),
+        (detection.sees_hidden_link, "hidden-link"),
+    ];
+    let flags = flags.iter().filter(|flag| flag.0).map(|flag| flag.1.to_owned());
+    let words: Vec<String> = flags.chain(detection.cidrs.iter().map(IpNet::to_string)).collect();
+    words.join(" ")
+}
+
+fn detect(node: Node, read: CalicoRead<'_>, previous: &Ipv4Detection) -> Ipv4Detection {
+    node.evaluate(read, |input| detect_ipv4(input, previous))
+}
+
+#[test]
+fn methods_that_can_find_a_hidden_vip_are_recognised() {
+    for (variables, expected) in [
+        ("", "first-found"),
+        ("IP_AUTODETECTION_METHOD=kubernetes-internal-ip", ""),
+        ("IP_AUTODETECTION_METHOD=can-reach=10.0.0.254", ""),
+        ("IP_AUTODETECTION_METHOD=interface=eth.*", ""),
+        ("IP_AUTODETECTION_METHOD=interface=eth0,.*0", "hidden-link"),
+        ("IP_AUTODETECTION_METHOD=skip-interface=wg.*", ""),
+        ("IP_AUTODETECTION_METHOD=cidr=10.0.0.0/9,odd", "10.0.0.0/9"),
+        ("IP_AUTODETECTION_METHOD=?", "unreadable"),
+        ("IP_AUTODETECTION_METHOD=? CALICO_NETWORKING_BACKEND=none", ""),
+        ("IP_AUTODETECTION_METHOD=? IP=10.0.0.1", ""),
+        ("IP_AUTODETECTION_METHOD=cidr=10.0.0.0/9 IP=?", "10.0.0.0/9"),
+        ("IP=?", ""),
+    ] {
+        let set = settings(&format!("IP=autodetect {variables}"));
+        let detection = detect(NODE, CalicoRead::Done(vec![&set]), &Ipv4Detection::default());
+        assert_eq!(describe(&detection), expected, "{variables}");
+    }
+}
+
+#[test]
+fn method_is_unknown_only_in_a_calico_cluster() {
+    let tenant = parse(manifest("tenant", "IP=autodetect IP_AUTODETECTION_METHOD=?"));
+    for (node, read, expected) in [
+        (NODE, CalicoRead::Pending, "pending"),
+        (NODE, CalicoRead::Failed, "unreadable"),
+        (NODE, CalicoRead::Done(vec![&tenant]), ""),
+        (NODE.ips("", ""), CalicoRead::Pending, ""),
+        (NODE.ips("", ""), CalicoRead::Failed, ""),
+    ] {
+        assert_eq!(describe(&detect(node, read, &Ipv4Detection::default())), expected);
+    }
+}
+
+#[test]
+fn old_ipv4_method_counts_until_the_rollout_ends() {
+    let old = settings("IP=autodetect IP_AUTODETECTION_METHOD=cidr=10.0.0.0/9");
+    let previous = detect(NODE, CalicoRead::Done(vec![&old]), &Ipv4Detection::default());
+    for (updated, expected) in [(1, "10.0.0.0/9"), (2, "")] {
+        let mut manifest = manifest("kube-system", FIXED);
+        manifest["status"]["updatedNumberScheduled"] = updated.into();
+        let detection = detect(NODE, CalicoRead::Done(vec![&parse(manifest)]), &previous);
+        assert_eq!(describe(&detection), expected);
+    }
+}
+
+#[test]
+fn first_found_finds_a_vip_only_on_a_newer_link_without_a_node_ip() {
+    for (links, is_candidate, is_first) in [
+        ("dmz=10.9.0.1/32", true, true),
+        ("dmz=10.1.0.1/24", false, true),
+        ("br-dmz", false, true),
+        ("dmz docker0=172.17.0.1/16", true, true),
+        ("dmz eth1=10.1.0.1/24", true, false),
+    ] {
+        let kernel = NODE.links(links).kernel();
+        let link = kernel.link(ETH0 + 1).unwrap();
+        assert_eq!(is_unnumbered_candidate(&kernel, link), is_candidate, "{links}");
+        assert_eq!(is_searched_first(&kernel, link.index), is_first, "{links}");
     }
 }

@@ -40,6 +40,7 @@ const LIFETIME_SLACK: Duration = Duration::from_secs(1);
 
 /// A VIP with the link, prefix length, lifetimes and flags that it should have in the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct VipAddress {
     /// Index of the link that should have the VIP.
     pub link: u32,
@@ -61,6 +62,8 @@ pub struct VipAddress {
     /// When sending over a link that has no address, such as a Pod's veth, the kernel picks the first global address
     /// that it finds on any link.
     pub is_link_scoped: bool,
+    /// Replaces an existing address that has another scope. The kernel can't change the scope in place.
+    pub enforces_scope: bool,
 }
 
 impl VipAddress {
@@ -75,6 +78,7 @@ impl VipAddress {
             is_deprecated: true,
             no_prefix_route: ip.is_ipv6(),
             is_link_scoped: false,
+            enforces_scope: false,
         }
     }
 
@@ -87,6 +91,17 @@ impl VipAddress {
         }
     }
 
+    /// This IPv4 VIP as an address of the link for hidden VIPs.
+    #[must_use]
+    pub const fn hidden_on(self, link: u32) -> Self {
+        Self {
+            link,
+            prefix_len: 32,
+            is_link_scoped: true,
+            ..self
+        }
+    }
+
     /// A VIP with the properties of an existing address.
     pub fn from_kernel(address: &KernelAddress) -> Self {
         let expires_in = address.expires_in;
@@ -94,6 +109,7 @@ impl VipAddress {
             valid: expires_in.map_or(AddressLifetime::Forever, AddressLifetime::Seconds),
             is_deprecated: address.is_deprecated,
             no_prefix_route: address.has_no_prefix_route,
+            is_link_scoped: address.is_link_scoped,
             ..Self::local(address.link, address.ip, address.prefix_len)
         }
     }
@@ -108,6 +124,7 @@ impl VipAddress {
             },
             is_deprecated: self.is_deprecated,
             has_no_prefix_route: self.no_prefix_route,
+            is_link_scoped: self.is_link_scoped,
             ..KernelAddress::new(self.link, self.ip, self.prefix_len)
         }
     }
@@ -124,7 +141,9 @@ impl VipAddress {
     /// The address may still have the wrong lifetimes, or not be marked as managed by the agent.
     pub fn has_same_flags(&self, actual: &KernelAddress) -> bool {
         let same_deprecation = !self.ip.is_ipv6() || self.is_deprecated == actual.is_deprecated;
-        self.prefix_len == actual.prefix_len && self.no_prefix_route == actual.has_no_prefix_route && same_deprecation
+        let same_scope = !self.enforces_scope || self.is_link_scoped == actual.is_link_scoped;
+        let same_prefix = self.prefix_len == actual.prefix_len && self.no_prefix_route == actual.has_no_prefix_route;
+        same_prefix && same_deprecation && same_scope
     }
 
     /// Time until this VIP must be refreshed, or `None` if it never expires. `actual` is the kernel's address as it was

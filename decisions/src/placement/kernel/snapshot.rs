@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crds::Family;
+use crds::lbnodeagent::HIDDEN_INTERFACE;
 use ipnet::IpNet;
 
 /// In IPVS mode, kube-proxy adds all Service addresses to this interface.
@@ -69,6 +70,8 @@ pub struct Link {
     pub mtu: Option<u32>,
     /// `IFLA_MASTER`: index of the bridge, bond or VRF that this link belongs to.
     pub master: Option<u32>,
+    /// `IFLA_IFALIAS` of the link for hidden VIPs. It is empty for other links.
+    pub alias: String,
 }
 
 impl Link {
@@ -121,6 +124,8 @@ pub struct KernelAddress {
     pub is_deprecated: bool,
     /// `IFA_F_NOPREFIXROUTE`: the kernel added no prefix route for the address.
     pub has_no_prefix_route: bool,
+    /// Whether this is an IPv4 address with `link` scope.
+    pub is_link_scoped: bool,
     /// Whether this is an unmanaged IPv6 address that lacks `IFA_F_PERMANENT` or has `IFA_F_MANAGETEMPADDR`, as those
     /// from SLAAC and `DHCPv6` do. The lifetime alone doesn't tell, because a router can advertise an infinite one.
     pub is_dynamic: bool,
@@ -142,6 +147,7 @@ impl KernelAddress {
             is_dad_failed: false,
             is_deprecated: false,
             has_no_prefix_route: false,
+            is_link_scoped: false,
             is_dynamic: false,
         }
     }
@@ -223,11 +229,16 @@ impl KernelSnapshot {
         self.links.iter().find(|link| link.index == index)
     }
 
-    /// The links whose names satisfy `accepts`, excluding loopback.
+    /// The link for [hidden](crate::placement::hiding) VIPs.
+    pub fn hidden_link(&self) -> Option<&Link> {
+        self.link_by_name(HIDDEN_INTERFACE)
+    }
+
+    /// The links whose names satisfy `accepts`, excluding loopback and the link for hidden VIPs.
     pub(crate) fn links_matching(&self, accepts: impl Fn(&str) -> bool) -> impl Iterator<Item = &Link> {
         self.links
             .iter()
-            .filter(|link| !link.is_loopback)
+            .filter(|link| !link.is_loopback && link.name != HIDDEN_INTERFACE)
             .filter(move |link| accepts(&link.name))
     }
 

@@ -73,6 +73,7 @@ mod tests {
         let placed = InterfaceVip {
             address: VipAddress::local(2, [192, 0, 2, 9].into(), 24),
             interface: "eth0".into(),
+            hidden: None,
         };
         let this_node = |check| Winner::ThisNode(placed.clone(), check);
         let local = &Placement::Local(placed.clone());

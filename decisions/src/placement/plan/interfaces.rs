@@ -28,6 +28,7 @@ pub(super) struct LocalSubnets {
     /// See [`down_subnets`].
     down_subnets: BTreeMap<IpNet, Option<RestrictionReason>>,
     addresses: BTreeSet<LinkAddress>,
+    hidden_link: Option<u32>,
 }
 
 struct InterfaceSubnets {
@@ -92,11 +93,17 @@ impl LocalSubnets {
                 .chain(network.vips.iter())
                 .map(|address| (address.link, address.ip))
                 .collect(),
+            hidden_link: network.hidden_link(),
         }
     }
 
     pub(super) fn has_address(&self, address: LinkAddress) -> bool {
         self.addresses.contains(&address)
+    }
+
+    /// Whether the node has a VIP on the link for hidden VIPs.
+    pub(super) fn has_hidden(&self, vip: IpAddr) -> bool {
+        self.hidden_link.is_some_and(|link| self.has_address((link, vip)))
     }
 
     /// If `has_vip` accepts one of the [`down_subnets`], returns the reason to report for that VIP.
@@ -145,6 +152,7 @@ impl LocalSubnets {
         Some(InterfaceVip {
             address: settings.apply_to_local(address),
             interface: interface.name.clone(),
+            hidden: None,
         })
     }
 
@@ -266,6 +274,16 @@ pub(super) fn usable_interfaces<'a>(network: &'a NodeNetwork, config: &NodeConfi
         |link: &Link| network.is_usable(link) && !network.kernel.is_enslaved(link) && !config.is_dummy(&link.name);
     links.retain(|link| is_usable(link) && seen.insert(link.index));
     links
+}
+
+/// The links on which this node announces IPv4 VIPs, including those that are unusable for now.
+pub fn ipv4_uplinks<'a>(network: &'a NodeNetwork, config: &NodeConfig) -> BTreeMap<u32, &'a Link> {
+    let ranges = network.assigned_ranges.iter().filter(|it| it.subnet.addr().is_ipv4());
+    let assigned = ranges.filter_map(|range| network.kernel.link(range.link));
+    let links = configured_interfaces(network, config, Family::V4)
+        .into_iter()
+        .chain(assigned);
+    links.map(|link| (link.index, link)).collect()
 }
 
 /// The node's own addresses on each interface that can announce VIPs, by interface name.

@@ -10,7 +10,8 @@ use super::decision::{ConflictCheck, LinkAccess, Winner, decide_placement};
 use super::preemption::{eligible_holders, is_holder_returning, is_holder_unknown};
 use super::ranking::rank_by_health;
 use super::{
-    CandidateNode, LinkAddress, LocalSubnets, MemberState, Placement, PlanInput, SharedVip, UnannouncedReason, VipPlan,
+    CandidateNode, InterfaceVip, LinkAddress, LocalSubnets, MemberState, Placement, PlanInput, SharedVip,
+    UnannouncedReason, VipPlan,
 };
 use crate::placement::conflict::ProbeResult;
 use crate::placement::eligibility::{RestrictionEffect, Scope};
@@ -55,13 +56,18 @@ pub(super) fn place_local(
 
     let winner = match (result.owner, placed) {
         (Some(owner), _) if owner != input.local_node => Winner::Peer(owner),
-        (Some(_), Some(placed)) => {
+        (Some(_), Some(mut placed)) => {
             let address = (placed.address.link, vip);
-            let check = check_conflicts(input, shared, address);
+            let check = check_conflicts(input, shared, address, subnets.has_hidden(vip));
             if check == ConflictCheck::Postponed {
                 plan.postponed_probes.push(address);
             }
-            Winner::ThisNode(placed, check)
+            let hidden = input.network.hiding.hide(vip, address.0, subnets.has_address(address));
+            if hidden.is_some() {
+                // The uplink's reasons against a lifetime don't apply to another link.
+                placed.address = input.config.local_addresses.apply_to_local(placed.address);
+            }
+            Winner::ThisNode(InterfaceVip { hidden, ..placed }, check)
         }
         (None, _) if !result.has_candidates => Winner::Nobody(UnannouncedReason::NotSelected),
         // If this node won but has no interface for the VIP, its gossip metadata is outdated. The other members will
@@ -97,7 +103,7 @@ pub(super) fn place_local(
     // A released VIP stays in the kernel for a moment, but with `preempt: false` it no longer counts as held. Taking it
     // back is then a new takeover.
     let is_released = prefers_holder && !input.holders.local.vips.contains(&vip);
-    let is_held = !is_released && link.is_some_and(|link| subnets.has_address((link, vip)));
+    let is_held = !is_released && link.is_some_and(|link| subnets.has_address((link, vip)) || subnets.has_hidden(vip));
     decide_placement(winner, access, is_held)
 }
 
@@ -242,7 +248,12 @@ impl<'a> VipElection<'a> {
 
 /// Checks for address conflicts on a VIP that this node has won. A VIP that has never been announced must wait for a
 /// conflict probe.
-fn check_conflicts(input: &PlanInput<'_>, shared: &SharedVip<'_>, (link, ip): LinkAddress) -> ConflictCheck {
+fn check_conflicts(
+    input: &PlanInput<'_>,
+    shared: &SharedVip<'_>,
+    (link, ip): LinkAddress,
+    is_hidden: bool,
+) -> ConflictCheck {
     if let Some(mac) = input.conflicts.late_conflict_mac(link, ip) {
         return ConflictCheck::Taken(mac);
     }
@@ -267,7 +278,7 @@ fn check_conflicts(input: &PlanInput<'_>, shared: &SharedVip<'_>, (link, ip): Li
     if input.network.kernel.addresses.iter().any(is_same) {
         return ConflictCheck::Taken(target.mac);
     }
-    if input.network.vips.iter().any(is_same) {
+    if is_hidden || input.network.vips.iter().any(is_same) {
         return ConflictCheck::Free;
     }
 

@@ -1,3 +1,4 @@
+mod hidden;
 mod holders;
 mod pod_preference;
 mod routed;

@@ -6,21 +6,26 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crds::Pool;
+use crds::servicegroup::Group;
+use crds::{Announce, Pool};
+use decisions::placement::hiding::{MICROK8S_LABEL, is_talos_image};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 
 use crate::cluster::subject::Subject;
 use crate::finding::codes::{PLB226, PLB227};
 use crate::finding::model::Finding;
-use crate::view::ClusterView;
+use crate::view::{AgentView, ClusterView};
 
 const TALOS_ADDRESS_ADVICE: &str = "Talos gives the kubelet and etcd the lowest address of a node, even if it is a \
-    VIP. Before you create a Service, exclude each pool (!CIDR) in nodeIP.validSubnets and etcd.advertisedSubnets";
-const TALOS_FIREWALL_ADVICE: &str = "if the ingress firewall blocks by default, it also blocks Services. Add a \
-    NetworkRuleConfig for their ports, and for TCP 7934 and UDP 7934-7935 between the nodes";
-const MICROK8S_ADVICE: &str = "a single node restarts all containers whenever an address comes or goes. Prevent that \
-    on the node: sudo touch /var/snap/microk8s/current/var/lock/no-cert-reissue";
+    VIP. Before you create a Service, exclude the pool (!CIDR) in nodeIP.validSubnets and etcd.advertisedSubnets";
+const TALOS_FIREWALL_ADVICE: &str = "if the ingress firewall blocks by default, it also blocks the VIPs that aren't \
+    hidden. Add a NetworkRuleConfig for their ports, and for TCP 7934 and UDP 7934-7935 between the nodes";
+const TALOS_ALLOW_LIST_ADVICE: &str = "the agents hide IPv4 VIPs below the node IP from Talos, so its ingress firewall \
+    doesn't cover them. If a NetworkRuleConfig limits who may reach a Service, set loadBalancerSourceRanges on that \
+    Service, or addressConfig.localInterface.hidden: false in the LBNodeAgent";
+const MICROK8S_ADVICE: &str = "a single node restarts all containers whenever a VIP that isn't hidden comes or goes. \
+    Prevent that on the node: sudo touch /var/snap/microk8s/current/var/lock/no-cert-reissue";
 const POD_SECURITY_ADVICE: &str = "Pod Security can reject the agents. Give their namespace the label \
     pod-security.kubernetes.io/enforce=privileged";
 const SELINUX_ADVICE: &str = "with SELinux, the chart's BIRD or FRR needs securityContext.seLinuxOptions.type=spc_t in \
@@ -46,8 +51,8 @@ impl Distribution {
         let signs = [
             (Self::K3s, has_build("+k3s")),
             (Self::Rke2, has_build("+rke2")),
-            (Self::Talos, info.is_some_and(|info| info.os_image.starts_with("Talos"))),
-            (Self::MicroK8s, node.labels().contains_key("microk8s.io/cluster")),
+            (Self::Talos, info.is_some_and(|info| is_talos_image(&info.os_image))),
+            (Self::MicroK8s, node.labels().contains_key(MICROK8S_LABEL)),
             (Self::OpenShift, node.labels().contains_key("node.openshift.io/os_id")),
         ];
         signs
@@ -73,7 +78,13 @@ pub(crate) fn check_prerequisites(view: &ClusterView<'_>) -> impl Iterator<Item 
                 PLB227.finding(Subject::Software("RKE2"), POD_SECURITY_ADVICE),
                 PLB227.finding(Subject::Software("RKE2"), SELINUX_ADVICE),
             ],
-            Distribution::Talos => vec![PLB227.finding(Subject::Software("Talos"), POD_SECURITY_ADVICE)],
+            Distribution::Talos => {
+                let mut findings = vec![PLB227.finding(Subject::Software("Talos"), POD_SECURITY_ADVICE)];
+                if view.agents.values().any(|agent| agent.hidden_setting() != Some(false)) {
+                    findings.push(PLB226.finding(Subject::Software("Talos"), TALOS_ALLOW_LIST_ADVICE));
+                }
+                findings
+            }
             Distribution::OpenShift => vec![PLB226.finding(Subject::Software("OpenShift"), OPENSHIFT_ADVICE)],
             Distribution::MicroK8s => Vec::new(),
         })
@@ -87,23 +98,52 @@ pub(crate) fn collect_findings(view: &ClusterView<'_>) -> impl Iterator<Item = F
             Distribution::Talos => check_talos(view),
             // Only a single-node MicroK8s cluster is affected. It restarts its containers whenever the node's addresses
             // change, and stops doing so once a second node joins.
-            Distribution::MicroK8s if view.cluster.nodes.len() == 1 => {
-                let code = if view.services_by_address().is_empty() {
-                    PLB226
-                } else {
-                    PLB227
-                };
-                vec![code.finding(Subject::Software("MicroK8s"), MICROK8S_ADVICE)]
-            }
+            Distribution::MicroK8s if view.cluster.nodes.len() == 1 => check_microk8s(view),
             Distribution::OpenShift => check_ovn_gateways(view),
             Distribution::K3s | Distribution::Rke2 | Distribution::MicroK8s => Vec::new(),
         })
 }
 
+/// Whether the agents hide the local IPv4 VIPs that would harm a distribution, or will once they are installed.
+fn hides_vips(view: &ClusterView<'_>) -> bool {
+    let has_obstacle = |agent: &AgentView<'_>| {
+        let hiding = agent.status.and_then(|status| status.hiding.as_ref());
+        hiding.is_some_and(|hiding| hiding.obstacle.is_some())
+    };
+    let proxy = view.cluster.kube_proxy.as_ref();
+    let needs_strict_arp = proxy.is_some_and(|proxy| proxy.mode == "ipvs");
+    !needs_strict_arp && !is_hiding_off(view) && !view.agents.values().any(has_obstacle)
+}
+
+fn is_hiding_off(view: &ClusterView<'_>) -> bool {
+    view.agents.values().any(|agent| agent.hidden_setting() == Some(false))
+}
+
+/// Whether a pool's VIPs are announced on layer 2. The nodes' subnets are unknown until the agents report them.
+fn is_local(view: &ClusterView<'_>, group: &Group, pool: &Pool) -> bool {
+    let mut node_ips = view.cluster.nodes.iter().flat_map(internal_ips);
+    group.announce == Announce::Local || view.is_pool_on_link(pool) || node_ips.any(|ip| pool.subnet.contains(&ip))
+}
+
+fn check_microk8s(view: &ClusterView<'_>) -> Vec<Finding> {
+    let is_hidden = |(_, group, pool)| is_local(view, group, pool) && pool.range.first().is_ipv4();
+    if hides_vips(view) && pools(view).all(is_hidden) {
+        return Vec::new();
+    }
+
+    // Once such a VIP is in use, the user has either followed the advice or noticed the restarts.
+    let vips = view.services_by_address();
+    let mut visible = pools(view).filter(|entry| !hides_vips(view) || !is_hidden(*entry));
+    let is_in_use = visible.any(|(.., pool)| vips.keys().any(|ip| pool.range.contains(*ip)));
+    let code = if is_in_use { PLB227 } else { PLB226 };
+    vec![code.finding(Subject::Software("MicroK8s"), MICROK8S_ADVICE)]
+}
+
 fn check_talos(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = vec![PLB227.finding(Subject::Software("Talos"), TALOS_FIREWALL_ADVICE)];
     let vips = view.services_by_address();
-    if vips.is_empty() && pools(view).next().is_none() {
+    let hides_local = hides_vips(view);
+    if !hides_local && vips.is_empty() && pools(view).next().is_none() {
         findings.push(PLB226.finding(Subject::Software("Talos"), TALOS_ADDRESS_ADVICE));
     }
 
@@ -115,13 +155,19 @@ fn check_talos(view: &ClusterView<'_>) -> Vec<Finding> {
         .flat_map(internal_ips)
         .collect();
     let is_below_node = |ip: IpAddr| node_ips.iter().any(|own| own.is_ipv4() == ip.is_ipv4() && ip < *own);
+    let is_hidden = |group: &Group, pool: &Pool| match pool.range.first() {
+        IpAddr::V6(_) => false,
+        IpAddr::V4(_) if is_local(view, group, pool) => hides_local,
+        IpAddr::V4(_) => pool.routed_prefix() == 32 && !is_hiding_off(view),
+    };
 
-    for (group, pool) in pools(view).filter(|(_, pool)| is_below_node(pool.range.first())) {
+    for (name, group, pool) in pools(view).filter(|(.., pool)| is_below_node(pool.range.first())) {
         // Warn only while no VIP below a node's address is in use. Once there is one, the agents report whether Talos
         // has really taken it as the node IP.
-        if !vips.keys().any(|ip| pool.range.contains(*ip) && is_below_node(*ip)) {
-            let message = format!("{} begins below a node's address. {TALOS_ADDRESS_ADVICE}", pool.range);
-            findings.push(PLB226.finding(group_subject(group), message));
+        if !is_hidden(group, pool) && !vips.keys().any(|ip| pool.range.contains(*ip) && is_below_node(*ip)) {
+            let range = pool.range;
+            let message = format!("{range} begins below a node's address, and can't be hidden. {TALOS_ADDRESS_ADVICE}");
+            findings.push(PLB226.finding(group_subject(name), message));
         }
     }
     findings
@@ -136,9 +182,9 @@ fn check_ovn_gateways(view: &ClusterView<'_>) -> Vec<Finding> {
     let message =
         "gateway needs kube-proxy, which OVN replaces. Remove the field, and route return traffic on the nodes";
 
-    let with_gateway = pools(view).filter(|(_, pool)| has_ovn && pool.gateway.is_some());
+    let with_gateway = pools(view).filter(|(.., pool)| has_ovn && pool.gateway.is_some());
     with_gateway
-        .map(|(group, _)| PLB226.finding(group_subject(group), message))
+        .map(|(group, ..)| PLB226.finding(group_subject(group), message))
         .collect()
 }
 
@@ -149,10 +195,10 @@ fn group_subject(name: &str) -> Subject {
     }
 }
 
-/// All pools, each with the name of its group.
-fn pools<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = (&'a str, &'a Pool)> {
+/// All pools, each with its group and the name of that group.
+fn pools<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = (&'a str, &'a Group, &'a Pool)> {
     view.valid_groups()
-        .flat_map(|(name, group)| group.pools().iter().map(move |pool| (name, pool)))
+        .flat_map(|(name, group)| group.pools().iter().map(move |pool| (name, group, pool)))
 }
 
 pub(crate) fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {

@@ -119,10 +119,11 @@ fn check_subnets(view: &ClusterView<'_>, name: &str, group: &Group, subject: &Su
     }
 
     let mut off_link: Vec<&Pool> = group.pools().iter().collect();
-    off_link.retain(|pool| !view.is_pool_on_link(pool));
-    let mut services_by_subnet: BTreeMap<IpNet, usize> = BTreeMap::new();
+    off_link.retain(|pool| !view.is_pool_on_link(pool) && !is_withheld(view, pool));
+    let mut services_by_subnet: BTreeMap<IpNet, BTreeSet<&ServiceKey>> = BTreeMap::new();
     for pool in &off_link {
-        *services_by_subnet.entry(pool.subnet.trunc()).or_default() += count_services(view, pool);
+        let services = services_by_subnet.entry(pool.subnet.trunc()).or_default();
+        services.extend(services_in(view, pool));
     }
 
     if group.announce == Announce::Local {
@@ -146,7 +147,7 @@ fn check_subnets(view: &ClusterView<'_>, name: &str, group: &Group, subject: &Su
             let message = format!(
                 "\"{name}\" is local in {subnet}, and no node has {cause}. So no node announces its addresses ({} \
                  now); {}. {advice}",
-                pluralize(affected, "Service"),
+                pluralize(affected.len(), "Service"),
                 describe_node_subnets(view, Family::of(subnet.addr()))
             );
             PLB301.finding(subject, message)
@@ -154,8 +155,9 @@ fn check_subnets(view: &ClusterView<'_>, name: &str, group: &Group, subject: &Su
         return findings.collect();
     }
 
-    let routed: usize = services_by_subnet.values().sum();
-    if routed == 0 || view.active_agents().any(|(_, agent)| agent.routing_daemon().is_some()) {
+    let routed = services_by_subnet.values().flatten().collect::<BTreeSet<_>>().len();
+    let has_daemon = view.active_agents().any(|(_, agent)| agent.routing_daemon().is_some());
+    if routed == 0 || has_daemon || view.cluster.network_plugins.has_calico_peers {
         return Vec::new();
     }
 
@@ -244,9 +246,16 @@ fn check_wide_aggregation(view: &ClusterView<'_>, group: &Group, pool: &Pool, su
     Some(PLB312.finding(subject, message))
 }
 
-fn count_services(view: &ClusterView<'_>, pool: &Pool) -> usize {
-    let vips = view.services.values().flat_map(|managed| &managed.vips);
-    vips.filter(|vip| pool.range.contains(vip.ip)).count()
+fn services_in<'a>(view: &'a ClusterView<'_>, pool: &Pool) -> impl Iterator<Item = &'a ServiceKey> {
+    let services = view.services.iter();
+    let users = services.filter(|(_, managed)| managed.vips.iter().any(|vip| pool.range.contains(vip.ip)));
+    users.map(|(key, _)| key)
+}
+
+/// Whether a node has a pool's subnet, but keeps VIPs out of it. PLB221 or PLB222 reports the cause.
+fn is_withheld(view: &ClusterView<'_>, pool: &Pool) -> bool {
+    let mut subnets = view.active_agents().flat_map(|(_, agent)| agent.withheld_subnets());
+    subnets.any(|subnet| pool.range.is_inside(subnet))
 }
 
 /// Finds reserved cluster addresses inside a group's ranges, and assigned addresses that lie outside the ranges.

@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crds::lbnodeagent::DUMMY_INTERFACE;
+use crds::problem::{NodeProblem, ProblemReason};
 use crds::servicegroup::Group;
-use crds::{Announce, Family, Pool};
+use crds::{AddressRange, Announce, Family, Pool};
 use decisions::allocation::cluster_addresses::from_node;
 use decisions::placement::node_identity::{IdentityProgram, annotated_identities};
+use ipnet::IpNet;
 use kube::ResourceExt;
 
+use super::distributions::internal_ips;
 use crate::cluster::network_plugins::{CalicoDetection, is_public_for_cilium};
 use crate::cluster::subject::Subject;
 use crate::finding::codes::{PLB221, PLB222};
@@ -19,7 +22,10 @@ use crate::view::{AgentView, ClusterView};
 pub(crate) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = check_taken_addresses(view);
     let detections = view.cluster.network_plugins.calico.iter();
-    findings.extend(detections.filter_map(|detection| check_calico_detection(view, detection)));
+    findings.extend(detections.flat_map(|detection| {
+        let checks = [check_calico_detection, check_calico_cidrs, check_calico_links];
+        checks.into_iter().filter_map(move |check| check(view, detection))
+    }));
     let masqueraded = view.cluster.network_plugins.cilium_masquerade.iter();
     findings.extend(masqueraded.filter_map(|(family, config)| check_cilium_masquerade(view, *family, config)));
     findings
@@ -70,6 +76,71 @@ fn check_calico_detection(view: &ClusterView<'_>, detection: &CalicoDetection) -
         "Calico detects each node's {family} address by the method {}, and can choose {candidate}. {effect}. {}",
         detection.method,
         IdentityProgram::Calico.advice(family)
+    );
+    Some(PLB221.finding(Subject::object("DaemonSet", &detection.daemonset), message))
+}
+
+/// Finds a pool from which the method `cidr=` would adopt a VIP. It takes the first matching address, starting with the
+/// newest interface. Only a local IPv4 VIP that follows a matching node IP in its subnet is safe.
+fn check_calico_cidrs(view: &ClusterView<'_>, detection: &CalicoDetection) -> Option<Finding> {
+    let is_matched = |range: AddressRange| detection.cidrs().any(|cidr| range.overlaps(&cidr.into()));
+    let is_own_matched = |own: IpNet| is_matched(IpNet::from(own.addr()).into());
+    let reported = view.agents.values().flat_map(AgentView::numbered_subnets);
+    let shielded: BTreeSet<IpNet> = reported
+        .filter(|(_, own)| is_own_matched(*own))
+        .map(|(_, own)| own.trunc())
+        .collect();
+
+    // Until agents report their subnets, assume that a pool is next to the node IPs unless its group says otherwise.
+    let has_reports = view.active_agents().next().is_some();
+    let follows_node_ip = |group: &Group, pool: &Pool| {
+        if has_reports {
+            return shielded.iter().any(|subnet| pool.range.is_inside(*subnet));
+        }
+        let mut node_ips = view.cluster.nodes.iter().flat_map(internal_ips);
+        node_ips.any(|ip| pool.subnet.contains(&ip)) || (group.announce == Announce::Local && group.interface.is_none())
+    };
+    let is_exposed = |group: &Group, pool: &Pool| {
+        let is_covered = pool.range.family() == detection.family && is_matched(pool.range);
+        is_covered && (detection.family == Family::V6 || !follows_node_ip(group, pool))
+    };
+
+    let (name, pool) = view.valid_groups().find_map(|(name, group)| {
+        let pool = group.pools().iter().find(|pool| is_exposed(group, pool))?;
+        Some((name, pool))
+    })?;
+    let message = format!(
+        "Calico detects each node's {} address by the method {}, and can choose a VIP from the pool {} of ServiceGroup \
+         {name}. That breaks the Pod network. {}",
+        detection.family,
+        detection.method,
+        pool.text,
+        IdentityProgram::Calico.advice(detection.family)
+    );
+    Some(PLB221.finding(Subject::object("DaemonSet", &detection.daemonset), message))
+}
+
+/// Finds an IPv4 subnet that a node leaves unused, because `first-found` would adopt its VIPs and they can't be hidden.
+fn check_calico_links(view: &ClusterView<'_>, detection: &CalicoDetection) -> Option<Finding> {
+    if detection.family != Family::V4 || !detection.is_first_found() {
+        return None;
+    }
+    let has_adoption = |agent: &AgentView<'_>| {
+        let mut reasons = agent
+            .status
+            .iter()
+            .flat_map(|it| &it.problems)
+            .map(NodeProblem::known_reason);
+        reasons.any(|reason| matches!(reason, Some(ProblemReason::Calico | ProblemReason::NodeAddress)))
+    };
+    let agents = view.active_agents().filter(|(_, agent)| !has_adoption(agent));
+    let mut subnets = agents.flat_map(|(_, agent)| agent.withheld_subnets());
+
+    let message = format!(
+        "Calico detects each node's IPv4 address by the method first-found, and would choose a VIP in {}, whose \
+         interface has no node IP. The agents can't hide these VIPs, so they don't announce them. {}",
+        subnets.find(|subnet| subnet.addr().is_ipv4())?,
+        IdentityProgram::Calico.advice(Family::V4)
     );
     Some(PLB221.finding(Subject::object("DaemonSet", &detection.daemonset), message))
 }

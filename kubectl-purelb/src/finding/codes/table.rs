@@ -293,7 +293,7 @@ codes! {
     PLB226 Warning [] "the distribution needs a setting first"
         [HarmsOnApply]
         "The Nodes belong to a distribution whose defaults conflict with the installation or with a pool. The API does \
-         not show these settings. On Talos and MicroK8s, the warning ends when a Service has such an address."
+         not show these settings. A warning about a pool on Talos or MicroK8s ends when a Service has such an address."
         "`kubectl get nodes -o wide --show-labels` shows the distribution."
         "Follow the recipe for [Talos](platform-guides.md#talos), [MicroK8s](platform-guides.md#microk8s) or \
          [OpenShift](platform-guides.md#openshift).";
@@ -367,7 +367,7 @@ codes! {
         [Fails(Groups)]
         "Clients reach a routed address only if a router has a route to it. Often the cause is a mistyped subnet: a \
          `purelb.io/v1` group is routed if no node has its subnet. Ignore the warning if you use a static route, a \
-         [floating IP](platform-guides.md#floating-ips), or a daemon that agents cannot query, such as Calico's."
+         [floating IP](platform-guides.md#floating-ips), or a daemon that agents cannot query."
         "`kubectl purelb bgp sessions` and `kubectl purelb nodes`"
         "Correct the subnet, add a static route, or run a [routing daemon](routing.md).";
     PLB307 Warning [NotAnnounced] "Services keep addresses outside of their group"

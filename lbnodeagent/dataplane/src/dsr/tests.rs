@@ -67,6 +67,7 @@ fn routed_placement() -> InterfaceVip {
     InterfaceVip {
         address: VipAddress::routed(9, ip(ROUTED_VIP), 32),
         interface: "kube-lb0".into(),
+        hidden: None,
     }
 }
 

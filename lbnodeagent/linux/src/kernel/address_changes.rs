@@ -82,6 +82,7 @@ impl KernelClient {
             }
         }
 
+        self.update_source_routes(&applied, &removals);
         let results = self.request_removals(&removals);
         let removed = removals.into_iter().zip(results);
         applied.extend(removed.map(|((link, ip, prefix_len), result)| AddressChangeResult {

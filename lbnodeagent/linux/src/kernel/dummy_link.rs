@@ -125,7 +125,7 @@ impl KernelClient {
         }
     }
 
-    fn create_dummy(&self, name: &str) -> Result<Link, KernelError> {
+    pub(super) fn create_dummy(&self, name: &str) -> Result<Link, KernelError> {
         let flags = NLM_F_CREATE | NLM_F_EXCL;
         let dummy = NewLink(LinkDummy::new(name).build());
         let mut result = self.request(format_args!("create dummy link {name}"), flags, dummy);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::{fmt, io};
 
 use crds::Family;
-use decisions::placement::kernel::{DefaultRoute, KernelAddress, KernelSnapshot, Link, LinkSelection};
+use decisions::placement::kernel::{DefaultRoute, KernelAddress, KernelSnapshot, Link, LinkSelection, OwnSources};
 use ipnet::IpNet;
 use nix::errno::Errno;
 use rtnetlink::packet_core::{NLM_F_DUMP, NetlinkBuffer};
@@ -103,6 +103,9 @@ pub struct KernelClient {
     /// Like `dummy_index`, but for `dummy-lb0`, which a node can have in addition.
     pub(super) calico_dummy_index: AtomicU32,
     pub(super) has_restricted_arp: AtomicBool,
+    /// The index of the link for hidden VIPs and their source IPs, as of the last call to
+    /// [`KernelClient::correct_hidden_vips`]. `None` if there was no such link.
+    pub(super) hidden_sources: std::sync::Mutex<Option<(u32, OwnSources)>>,
     listener: JoinHandle<()>,
 }
 
@@ -149,6 +152,7 @@ impl KernelClient {
             dummy_index: AtomicU32::default(),
             calico_dummy_index: AtomicU32::default(),
             has_restricted_arp: AtomicBool::default(),
+            hidden_sources: std::sync::Mutex::default(),
             listener,
         })
     }

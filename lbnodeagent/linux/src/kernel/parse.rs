@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 
 use crds::Family;
+use crds::lbnodeagent::HIDDEN_INTERFACE;
 use decisions::placement::kernel::{
     ADDRESS_METRIC, ADDRESS_PROTOCOL, CONTROL_PLANE_VIP_METRIC, CONTROL_PLANE_VIP_PROTOCOL, DefaultRoute,
     KernelAddress, Link, RouteOrigin,
 };
 use rtnetlink::packet_core::NetlinkBuffer;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
@@ -34,6 +35,7 @@ pub(super) fn link(message: &LinkMessage) -> Link {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Address(mac) => link.mac = mac.as_slice().try_into().ok(),
+            LinkAttribute::IfAlias(alias) => link.alias.clone_from(alias),
             LinkAttribute::Mtu(mtu) => link.mtu = Some(*mtu),
             LinkAttribute::Controller(index) => link.master = Some(*index),
             LinkAttribute::LinkInfo(infos) => {
@@ -45,6 +47,9 @@ pub(super) fn link(message: &LinkMessage) -> Link {
             }
             _ => {}
         }
+    }
+    if link.name != HIDDEN_INTERFACE {
+        link.alias = String::new();
     }
     link
 }
@@ -86,6 +91,7 @@ pub(super) fn address(message: &AddressMessage) -> Option<KernelAddress> {
         is_dad_failed: flags.contains(AddressFlags::Dadfailed),
         is_deprecated: flags.contains(AddressFlags::Deprecated),
         has_no_prefix_route: flags.contains(AddressFlags::Noprefixroute),
+        is_link_scoped: ip.is_ipv4() && message.header.scope == AddressScope::Link,
         is_dynamic: ip.is_ipv6() && !is_static && !is_managed,
         ..KernelAddress::new(message.header.index, ip, message.header.prefix_len)
     })

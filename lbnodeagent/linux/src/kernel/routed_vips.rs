@@ -16,7 +16,7 @@ use super::netlink_client::KernelClient;
 /// The ID of the `arp_announce` setting, from `linux/ip.h`.
 const IPV4_DEVCONF_ARP_ANNOUNCE: u16 = 18;
 /// The ID of the `local` routing table, from `linux/rtnetlink.h`.
-const RT_TABLE_LOCAL: u32 = 255;
+pub(super) const RT_TABLE_LOCAL: u32 = 255;
 
 impl KernelClient {
     /// Removes the broadcast routes of all routed VIPs in a snapshot, and stops the kernel from using those VIPs as the

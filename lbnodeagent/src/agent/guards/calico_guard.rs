@@ -10,7 +10,9 @@ use crds::lbnodeagent::CALICO_DUMMY_INTERFACE;
 use crds::store::Store;
 use daemon::{ApiError, WatchStatus};
 use decisions::Uptime;
-use decisions::placement::calico::{self, CalicoDaemonSet, CalicoDecision, CalicoInput, CalicoRead, CalicoSettings};
+use decisions::placement::calico::{
+    self, CalicoDaemonSet, CalicoDecision, CalicoInput, CalicoRead, CalicoSettings, Ipv4Detection,
+};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::eligibility::{RestrictionEffect, RestrictionReason};
 use decisions::placement::node_identity::IdentityProgram;
@@ -33,6 +35,7 @@ pub(crate) struct CalicoGuard {
     /// When the agent stops waiting for the first read. `None` until the watch has started.
     read_deadline: Option<Uptime>,
     decision: CalicoDecision,
+    ipv4: Ipv4Detection,
 }
 
 impl CalicoGuard {
@@ -100,7 +103,7 @@ impl CalicoGuard {
         };
         let own_ips: Vec<IpAddr> = calico_ips(ctx, ctx.node_name()).collect();
         let peer_ips: Vec<IpAddr> = ctx.peers.keys().flat_map(|name| calico_ips(ctx, name)).collect();
-        let decision = calico::avoid_adoption(&CalicoInput {
+        let input = CalicoInput {
             read,
             previous_first_found: self.decision.first_found.as_ref(),
             dummy_interface: &config.dummy_interface,
@@ -110,16 +113,15 @@ impl CalicoGuard {
             peer_count: ctx.peers.len(),
             kernel,
             has_vips_in: &has_vips_in,
-        });
+        };
+        let decision = calico::avoid_adoption(&input);
+        self.ipv4 = calico::detect_ipv4(&input, &self.ipv4);
 
         let is_replaced = self.uses_interface() && !config.is_dummy(CALICO_DUMMY_INTERFACE);
         if decision.has_unused_interface || is_replaced {
             effects.push(Effect::RemoveDummy(CALICO_DUMMY_INTERFACE.to_owned()));
         }
-        if let Some(deadline) = self
-            .read_deadline
-            .filter(|_| is_reading && !decision.restrictions.is_empty())
-        {
+        if let Some(deadline) = self.read_deadline.filter(|_| self.ipv4.is_pending) {
             effects.requeue_all(deadline);
         }
         if decision.diverted != self.decision.diverted {
@@ -131,6 +133,10 @@ impl CalicoGuard {
 
     pub(crate) const fn decision(&self) -> &CalicoDecision {
         &self.decision
+    }
+
+    pub(crate) const fn ipv4_detection(&self) -> &Ipv4Detection {
+        &self.ipv4
     }
 
     /// The IP families that Calico is known to detect with `first-found`.

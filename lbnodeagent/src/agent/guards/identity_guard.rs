@@ -2,28 +2,34 @@
 //! other nodes.
 //!
 //! Calico and the kubelet keep re-detecting the node IP, so they would just pick another VIP if only that one were
-//! removed. The node therefore stops holding all VIPs of the same kind (local or routed) and IP family. The Node object
-//! doesn't show when the program's configuration has been fixed, so the restriction lasts until the agent restarts.
-//! Flannel only detects the node IP at startup, so its mistake is only reported.
+//! removed. If it is a local IPv4 VIP, [`hiding_guard`](super::hiding_guard) hides them all. Otherwise, or if that
+//! fails, the node stops holding all VIPs of the same kind (local or routed) and IP family. The Node object doesn't show
+//! when the program's configuration has been fixed, so the restriction lasts until the agent restarts. Flannel only
+//! detects the node IP at startup, so no VIPs are withheld for it.
 //!
 //! If Calico is known to use `first-found`, [`calico_guard`](super::calico_guard) moves the routed VIPs out of its sight
 //! instead, and a restriction on local VIPs ends when another method has rolled out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use crds::Family;
 use crds::problem::{NodeProblem, ProblemReason};
+use decisions::Uptime;
 use decisions::placement::eligibility::{Restriction, RestrictionReason, Scope, VipKind};
 use decisions::placement::node_identity::IdentityProgram;
 use decisions::placement::node_network::NodeNetwork;
 use linux::kernel::KernelSnapshot;
 
 use crate::agent::context::Context;
+use crate::agent::effect_queue::EffectQueue;
 
 type TakenVip = (IdentityProgram, IpAddr);
 
 const LOCAL_VIPS: [(Family, VipKind); 2] = [(Family::V4, VipKind::Local), (Family::V6, VipKind::Local)];
+/// How long a program may keep using a VIP that is out of its sight. Calico detects the node IP once a minute.
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(3);
 
 #[derive(Debug, Default)]
 pub(crate) struct IdentityGuard {
@@ -34,6 +40,23 @@ pub(crate) struct IdentityGuard {
     taken: Option<TakenVip>,
     /// The IP families in which Calico's restrictions end once it no longer uses `first-found`.
     awaits_new_method: BTreeSet<Family>,
+    recovery: RecoveryTimer,
+}
+
+/// Detects a program that keeps using a VIP although it should be out of its sight.
+#[derive(Debug, Default)]
+struct RecoveryTimer {
+    deadline: Option<Uptime>,
+    /// Once set, this stays set, because the program evidently finds hidden VIPs too.
+    has_expired: bool,
+}
+
+impl RecoveryTimer {
+    fn update(&mut self, now: Uptime, is_vip_in_use: bool) {
+        self.has_expired |= is_vip_in_use && self.deadline.is_some_and(|deadline| deadline <= now);
+        let deadline = self.deadline.unwrap_or(now + RECOVERY_TIMEOUT);
+        self.deadline = (is_vip_in_use && !self.has_expired).then_some(deadline);
+    }
 }
 
 impl IdentityGuard {
@@ -45,6 +68,7 @@ impl IdentityGuard {
         ctx: &Context,
         network: &NodeNetwork,
         first_found: &BTreeSet<Family>,
+        effects: &mut EffectQueue,
     ) -> Vec<Restriction> {
         let previous_problem = self.problem();
         let mut taken_vips = find_taken_vips(ctx, &network.kernel);
@@ -59,6 +83,7 @@ impl IdentityGuard {
 
         taken_vips.retain(|(program, _)| should_withhold(ctx, *program));
         self.resume_after_new_method(first_found, &taken_vips);
+        self.await_recovery(ctx, network, &mut taken_vips, effects);
         for (program, ip) in taken_vips {
             let mut places = vec![(Family::of(ip), vip_kind(network, ip))];
             // Removing the gossip address cuts this agent off from its peers, and an agent without peers would take
@@ -93,6 +118,27 @@ impl IdentityGuard {
             )
         };
         withheld.into_iter().map(release).collect()
+    }
+
+    /// Drops the VIPs that are now out of the programs' sight from `taken_vips`, and ends their restrictions.
+    fn await_recovery(
+        &mut self,
+        ctx: &Context,
+        network: &NodeNetwork,
+        taken_vips: &mut Vec<TakenVip>,
+        effects: &mut EffectQueue,
+    ) {
+        // The agent only gets a new host address by restarting, and it does that when the VIP leaves.
+        let is_cured = |(_, ip): &TakenVip| *ip != ctx.settings.host && is_out_of_sight(network, *ip);
+        self.recovery.update(ctx.now.uptime, taken_vips.iter().any(is_cured));
+        if let Some(deadline) = self.recovery.deadline {
+            effects.requeue_all(deadline);
+        }
+
+        if !self.recovery.has_expired {
+            taken_vips.retain(|taken| !is_cured(taken));
+            self.withheld.retain(|_, taken| !is_cured(taken));
+        }
     }
 
     /// Ends the restrictions that Calico caused with `first-found`, once it uses another method and has the real node IP.
@@ -145,6 +191,21 @@ impl IdentityGuard {
     }
 }
 
+/// Returns a program that is using a local IPv4 VIP as this node's IP.
+pub(crate) fn find_local_adopter(ctx: &Context, network: &NodeNetwork) -> Option<IdentityProgram> {
+    let mut taken = find_taken_vips(ctx, &network.kernel).into_iter();
+    let (program, _) = taken.find(|(_, ip)| ip.is_ipv4() && vip_kind(network, *ip) == VipKind::Local)?;
+    Some(program)
+}
+
+/// Whether this node hides a VIP, or keeps its range off the link on which Calico has found it.
+fn is_out_of_sight(network: &NodeNetwork, vip: IpAddr) -> bool {
+    let mut ranges = network.assigned_ranges.iter();
+    let is_hidden = |uplink| network.hiding.hide(vip, uplink, false).is_some();
+    network.uplink_of(vip).is_some_and(is_hidden)
+        || ranges.any(|range| range.subnet.contains(&vip) && network.is_kept_from_calico(range))
+}
+
 /// Returns the VIPs that the kubelet or a CNI plugin is using as this node's IP. An address that really belongs to the
 /// node doesn't count, even if a Service has it too.
 fn find_taken_vips(ctx: &Context, kernel: &KernelSnapshot) -> Vec<TakenVip> {
@@ -182,4 +243,26 @@ fn vip_kind(network: &NodeNetwork, ip: IpAddr) -> VipKind {
     let of_groups = network.assigned_ranges.iter().map(|range| range.subnet);
     let is_local = on_links.chain(released).chain(of_groups).any(|net| net.contains(&ip));
     if is_local { VipKind::Local } else { VipKind::Routed }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovery_fails_only_after_an_uninterrupted_wait() {
+        let mut timer = RecoveryTimer::default();
+        for (minute, is_vip_in_use, has_expired) in [
+            (0, true, false),
+            (2, true, false),
+            (3, false, false),
+            (4, true, false),
+            (6, true, false),
+            (7, true, true),
+            (8, false, true),
+        ] {
+            timer.update(Uptime::ZERO + Duration::from_mins(minute), is_vip_in_use);
+            assert_eq!(timer.has_expired, has_expired, "minute {minute}");
+        }
+    }
 }

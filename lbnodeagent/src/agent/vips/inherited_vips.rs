@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use crds::lbnodeagent::HIDDEN_INTERFACE;
 use decisions::Uptime;
 use decisions::placement::config::MIN_LIFETIME_SECONDS;
 use linux::kernel::{
-    AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, KernelVips, VipAddress, diff_addresses,
+    AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, KernelVips, Link, VipAddress, diff_addresses,
     next_refresh_in,
 };
 
@@ -20,7 +21,8 @@ pub(crate) struct InheritedVips {
 
 impl InheritedVips {
     pub(crate) fn new(now: Uptime, kernel: &KernelSnapshot) -> Self {
-        let is_local = |address: &&KernelAddress| kernel.link(address.link).is_some_and(|link| !link.is_noarp);
+        let has_local_vips = |link: &Link| !link.is_noarp || link.name == HIDDEN_INTERFACE;
+        let is_local = |address: &&KernelAddress| kernel.link(address.link).is_some_and(has_local_vips);
         let vips = kernel.managed_addresses().filter(is_local).filter_map(|address| {
             Some(VipAddress {
                 valid: AddressLifetime::Seconds(address.expires_in?.max(MIN_LIFETIME_SECONDS)),

@@ -176,6 +176,7 @@ mod tests {
         let placed = InterfaceVip {
             address: VipAddress::local(2, VIP, 24),
             interface: "eth0".into(),
+            hidden: None,
         };
         let mut plan = VipPlan::default();
         plan.placements

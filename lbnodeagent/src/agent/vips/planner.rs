@@ -109,6 +109,24 @@ pub(crate) struct PlacementDecision {
     /// The VIPs that this node had lost but not yet removed. If it wins one back, it must reannounce it, because the
     /// other node may have announced it in the meantime.
     lingered: BTreeSet<LinkAddress>,
+    /// The VIPs that are being hidden or unhidden. Nothing changes for their clients, so they aren't announced again.
+    relocated: BTreeSet<IpAddr>,
+}
+
+/// Finds the VIPs that `changes` add although the node already holds them for the same uplink. `to_uplink` translates
+/// the addresses in `held`.
+fn find_relocated(
+    changes: &[AddressChange],
+    held: &KernelVips,
+    to_uplink: impl Fn(LinkAddress) -> LinkAddress,
+    plan: &VipPlan,
+) -> BTreeSet<IpAddr> {
+    let additions = changes.iter().filter(|change| matches!(change, AddressChange::Add(_)));
+    let added: BTreeSet<LinkAddress> = additions.map(|change| plan.to_uplink(change.key())).collect();
+    let held = held.iter().map(|address| to_uplink((address.link, address.ip)));
+    held.filter(|address| added.contains(address))
+        .map(|(_, ip)| ip)
+        .collect()
 }
 
 impl VipPlanner {
@@ -368,13 +386,19 @@ impl VipPlanner {
 
         let held = &last_sync.network.vips;
         let mut desired = plan.addresses();
-        let lingered = self.lingering.keys().copied().collect();
+        let hidden_link = last_sync.network.hidden_link();
+        let to_uplink = |(link, ip): LinkAddress| match plan.placements.get(&ip) {
+            Some(Placement::Local(placed)) if Some(link) == hidden_link => (placed.address.link, ip),
+            _ => (link, ip),
+        };
+        let lingered = self.lingering.keys().copied().map(to_uplink).collect();
         self.delay_lost_vip_removal(now, &plan, held, &mut desired, &scope, effects);
         let existing = held.iter().filter(|_| !self.has_planned);
-        let adopted = existing.map(|address| (address.link, address.ip)).collect();
+        let adopted = existing.map(|address| to_uplink((address.link, address.ip))).collect();
         self.has_planned = true;
 
         let mut changes = diff_addresses(&desired, held);
+        let relocated = find_relocated(&changes, held, to_uplink, &plan);
         changes.retain(|change| self.retries.is_due(now, change));
         if scope == ReconcileScope::All {
             // The retries of rejected changes must be applied now, or their errors would be forgotten.
@@ -399,6 +423,7 @@ impl VipPlanner {
             unreachable_pods,
             adopted,
             lingered,
+            relocated,
         };
         (decision, changes)
     }
@@ -449,7 +474,8 @@ impl VipPlanner {
         effects: &mut EffectQueue,
     ) -> Vec<(IpAddr, ServiceKey)> {
         let PlacementDecision { scope, plan, .. } = decision;
-        let added = self.record_results(ctx, applied, scope, effects);
+        let added = self.record_results(ctx, applied, scope, &decision.relocated, effects);
+        let added: BTreeSet<LinkAddress> = added.into_iter().map(|address| plan.to_uplink(address)).collect();
         self.count_wins_and_losses(ctx, plan);
 
         let announcements = &mut self.announcements;
@@ -545,7 +571,7 @@ impl VipPlanner {
     }
 
     /// Updates the metrics for the applied changes, and schedules retries for those that the kernel rejected. Returns
-    /// the addresses that were added.
+    /// the addresses that were added, except for the `relocated` ones.
     ///
     /// A change counts as a repair if it restores a VIP that this agent was already announcing, or removes an address
     /// that this agent never announced.
@@ -554,6 +580,7 @@ impl VipPlanner {
         ctx: &Context,
         applied: &[AddressChangeResult],
         scope: &ReconcileScope,
+        relocated: &BTreeSet<IpAddr>,
         effects: &mut EffectQueue,
     ) -> BTreeSet<LinkAddress> {
         self.retries.record_results(ctx.now.uptime, applied, scope, effects);
@@ -568,6 +595,10 @@ impl VipPlanner {
                     tracing::error!(vip = %ip, %error, "the kernel refused a change");
                     let is_renewal = matches!(change, AddressChange::Refresh(_));
                     metrics.renewal_errors.inc_by(is_renewal.into());
+                }
+                (AddressChange::Add(_), Ok(_)) if relocated.contains(&ip) => {}
+                (AddressChange::Remove { .. }, Ok(_)) if relocated.contains(&ip) => {
+                    self.lingering.remove(&(link, ip));
                 }
                 (AddressChange::Add(_), Ok(Some(AddAddressOutcome::New | AddAddressOutcome::Replaced))) => {
                     added.insert((link, ip));
@@ -642,7 +673,8 @@ impl VipPlanner {
         effects: &mut EffectQueue,
     ) {
         let vips = applied.iter().map(|outcome| outcome.change.key().1);
-        self.record_results(ctx, applied, &ReconcileScope::Vips(vips.collect()), effects);
+        let scope = ReconcileScope::Vips(vips.collect());
+        self.record_results(ctx, applied, &scope, &BTreeSet::new(), effects);
         self.renewals.finish_batch(ctx.now.uptime);
     }
 

@@ -552,6 +552,14 @@ impl HostOperations for SimHost<'_> {
         })
     }
 
+    fn ensure_hidden_link(&mut self, _: &str) -> Result<u32, KernelError> {
+        Err(refusal("create dummy link dummy-vip0"))
+    }
+
+    fn ignores_arp(&mut self, _: &str) -> bool {
+        false
+    }
+
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome {
         let TableChange::Dsr(update) = change else {
             return WriteOutcome::Written(None);

@@ -1,0 +1,198 @@
+//! Decides which VIPs a node hides from its other programs.
+//!
+//! A local VIP is normally an address of its *uplink*, the interface on which it is announced. A *hidden* VIP is a /32
+//! on a link that stays down. Linux still answers ARP for it on the uplink, but programs that look for the node IP skip
+//! it. IPv6 VIPs are never hidden, because Linux answers neighbour solicitations only for the uplink's own addresses.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crds::AddressRange;
+use ipnet::IpNet;
+use strum::{Display, EnumString};
+
+use crate::placement::calico::Ipv4Detection;
+use crate::placement::node_identity::IdentityProgram;
+
+/// The label that MicroK8s gives to its Nodes.
+pub const MICROK8S_LABEL: &str = "microk8s.io/cluster";
+
+/// Whether a Node with this `status.nodeInfo.osImage` runs Talos.
+pub fn is_talos_image(os_image: &str) -> bool {
+    os_image.starts_with("Talos")
+}
+
+/// Why a VIP is hidden. LBNodes store the variants' names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString)]
+pub enum HidingReason {
+    Configured,
+    AdoptedByCalico,
+    AdoptedByFlannel,
+    AdoptedByKubelet,
+    MicroK8s,
+    Talos,
+    CalicoFirstFound,
+}
+
+impl HidingReason {
+    pub const fn for_adoption(program: IdentityProgram) -> Self {
+        match program {
+            IdentityProgram::Calico => Self::AdoptedByCalico,
+            IdentityProgram::Flannel => Self::AdoptedByFlannel,
+            IdentityProgram::Kubelet => Self::AdoptedByKubelet,
+        }
+    }
+
+    /// The reason as a phrase for messages.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::Configured => "the LBNodeAgent has hidden: true",
+            Self::AdoptedByCalico => "Calico has taken a VIP for the node IP before",
+            Self::AdoptedByFlannel => "Flannel has taken a VIP for the node IP before",
+            Self::AdoptedByKubelet => "the kubelet has taken a VIP for the node IP before",
+            Self::MicroK8s => "a single MicroK8s node restarts its containers when its addresses change",
+            Self::Talos => "Talos would take it for the node IP",
+            Self::CalicoFirstFound => "Calico's method first-found would take it for the node IP",
+        }
+    }
+}
+
+/// Why a VIP stays on its uplink although there is a reason to hide it. LBNodes store the variants' names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString)]
+pub enum HidingObstacle {
+    /// Nobody would answer ARP requests for the VIP.
+    ArpIgnore,
+    /// Calico doesn't skip links that are down, and its method would choose the VIP there.
+    CalicoMethod,
+    CalicoUnreadable,
+    NoLink,
+}
+
+impl HidingObstacle {
+    /// The obstacle as a phrase for messages.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::ArpIgnore => "the sysctl arp_ignore, which kube-proxy's strictARP sets, would stop the ARP replies",
+            Self::CalicoMethod => "Calico's autodetection method would take a hidden VIP for the node IP",
+            Self::CalicoUnreadable => "the agent can't read Calico's autodetection method",
+            Self::NoLink => "the kernel refuses to set up the link dummy-vip0",
+        }
+    }
+
+    /// Tells the user how to remove the obstacle.
+    pub const fn advice(self) -> &'static str {
+        match self {
+            Self::ArpIgnore => "Set arp_ignore to 0, unless kube-proxy runs in IPVS mode",
+            Self::CalicoMethod | Self::CalicoUnreadable => IdentityProgram::Calico.advice(crds::Family::V4),
+            Self::NoLink => "Load the dummy kernel module, and check the agent's log",
+        }
+    }
+}
+
+/// A distribution whose own programs read the node's addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Platform {
+    /// Talos gives the kubelet and etcd the lowest address that has global scope and is on a link that is up.
+    Talos { node_ip: IpAddr },
+    /// A single MicroK8s node restarts all containers whenever the output of `hostname -I` changes.
+    SingleMicroK8s,
+}
+
+/// Everything that determines which of a node's VIPs are hidden. The default value hides none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VipHiding {
+    /// The LBNodeAgent's `hidden` field.
+    pub configured: Option<bool>,
+    pub platform: Option<Platform>,
+    /// Set once a program has taken a local IPv4 VIP for this node's IP.
+    pub adoption: Option<HidingReason>,
+    pub calico: Ipv4Detection,
+    /// The uplinks that have no IPv4 address of the node, and that `first-found` doesn't skip.
+    pub unnumbered_links: BTreeSet<u32>,
+    /// The uplinks that answer ARP requests only for their own addresses.
+    pub links_ignoring_arp: BTreeSet<u32>,
+    /// Index of the link for hidden VIPs, if it has been set up.
+    pub link: Option<u32>,
+}
+
+/// Where a VIP is hidden, and why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HiddenVip {
+    pub link: u32,
+    pub reason: HidingReason,
+}
+
+/// The local IPv4 VIPs that a reason applies to.
+#[derive(Clone, Copy)]
+enum Selection {
+    All,
+    Below(IpAddr),
+    OnUnnumberedLinks,
+}
+
+impl VipHiding {
+    /// The reasons that apply to this node, in order of precedence.
+    fn rules(&self) -> impl Iterator<Item = (HidingReason, Selection)> {
+        let by_platform = self.platform.map(|platform| match platform {
+            Platform::SingleMicroK8s => (HidingReason::MicroK8s, Selection::All),
+            Platform::Talos { node_ip } => (HidingReason::Talos, Selection::Below(node_ip)),
+        });
+        let may_be_first_found = self.calico.is_first_found || self.calico.is_pending;
+        let by_calico = (may_be_first_found && !self.unnumbered_links.is_empty())
+            .then_some((HidingReason::CalicoFirstFound, Selection::OnUnnumberedLinks));
+        let by_adoption = self.adoption.map(|reason| (reason, Selection::All));
+
+        let rules = match self.configured {
+            Some(true) => [Some((HidingReason::Configured, Selection::All)), None, None],
+            Some(false) => [None; 3],
+            None => [by_adoption, by_platform, by_calico],
+        };
+        rules.into_iter().flatten()
+    }
+
+    /// The first reason to hide any VIP on this node.
+    pub fn node_reason(&self) -> Option<HidingReason> {
+        self.rules().map(|(reason, _)| reason).next()
+    }
+
+    /// Decides whether to hide a local VIP. `is_on_uplink` says whether the uplink has it now.
+    pub fn hide(&self, vip: IpAddr, uplink: u32, is_on_uplink: bool) -> Option<HiddenVip> {
+        let (reason, _) = self.rules().find(|(_, selection)| match selection {
+            Selection::All => true,
+            Selection::Below(node_ip) => vip < *node_ip,
+            Selection::OnUnnumberedLinks => self.unnumbered_links.contains(&uplink),
+        })?;
+
+        // The previous agent may have had an obstacle that this one hasn't read yet.
+        let waits_for_calico = self.calico.is_pending && is_on_uplink;
+        if vip.is_ipv6() || waits_for_calico || self.obstacle(IpNet::from(vip).into(), uplink).is_some() {
+            return None;
+        }
+        self.link.map(|link| HiddenVip { link, reason })
+    }
+
+    /// Why some VIPs of an IPv4 range on `uplink` can't be hidden.
+    pub fn obstacle(&self, range: AddressRange, uplink: u32) -> Option<HidingObstacle> {
+        let is_in_cidr = self.calico.cidrs.iter().any(|cidr| range.overlaps(&(*cidr).into()));
+        [
+            (self.links_ignoring_arp.contains(&uplink), HidingObstacle::ArpIgnore),
+            (self.calico.sees_hidden_link || is_in_cidr, HidingObstacle::CalicoMethod),
+            (self.calico.is_unreadable, HidingObstacle::CalicoUnreadable),
+            (self.link.is_none(), HidingObstacle::NoLink),
+        ]
+        .into_iter()
+        .find_map(|(applies, obstacle)| applies.then_some(obstacle))
+    }
+
+    /// Whether a routed VIP gets `link` scope, which Talos skips. Its link must be up, so it can't be hidden.
+    ///
+    /// An aggregated VIP never does. Linux requires one scope for all addresses of a prefix, so they could only change
+    /// together, and an agent that doesn't know the scope could add no further VIP.
+    pub fn narrows_scope(&self, vip: IpAddr, prefix_len: u8) -> bool {
+        let is_below_node = matches!(self.platform, Some(Platform::Talos { node_ip }) if vip < node_ip);
+        is_below_node && vip.is_ipv4() && prefix_len == 32 && self.configured != Some(false)
+    }
+}
+
+#[cfg(test)]
+mod tests;
