@@ -470,7 +470,8 @@ impl Agent {
         }
         self.peers.update_allowlist(&self.ctx, &mut self.effects);
         self.calico.start_watch(&self.ctx, &mut self.effects);
-        if !self.ctx.cluster.is_synced() || !self.participation.try_join(&self.ctx, &mut self.effects) {
+        let is_informed = self.ctx.cluster.is_synced() && !self.calico.delays_joining(&self.ctx, &mut self.effects);
+        if !is_informed || !self.participation.try_join(&self.ctx, &mut self.effects) {
             return self.renew_inherited_vips(host).await.map(|()| None);
         }
         let Some((config, mut network)) = self.load_config(host).await? else {

@@ -28,10 +28,13 @@ use crate::agent::vips::planner::PlacementDecision;
 
 /// How long the first read may take, including its retries. A denial ends it at once.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the first read may keep a starting agent out of the elections.
+const MAX_JOIN_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(crate) struct CalicoGuard {
     daemon_sets: Store<CalicoDaemonSet>,
+    watched_since: Option<Uptime>,
     /// When the agent stops waiting for the first read. `None` until the watch has started.
     read_deadline: Option<Uptime>,
     decision: CalicoDecision,
@@ -43,9 +46,24 @@ impl CalicoGuard {
     /// fail just because the agent has started before the API server.
     pub(crate) fn start_watch(&mut self, ctx: &Context, effects: &mut EffectQueue) {
         if self.read_deadline.is_none() && ctx.cluster.is_synced() {
+            self.watched_since = Some(ctx.now.uptime);
             self.read_deadline = Some(ctx.now.uptime + FIRST_READ_TIMEOUT);
             effects.push(Effect::WatchCalico);
         }
+    }
+
+    /// Whether the agent should wait for the first read before it joins the elections. It would otherwise leave out the
+    /// IPv6 subnet that Calico uses, and its peers would reset the connections that this node serves there.
+    pub(crate) fn delays_joining(&self, ctx: &Context, effects: &mut EffectQueue) -> bool {
+        let has_ipv6 = calico_ips(ctx, ctx.node_name()).any(|ip| ip.is_ipv6());
+        let until = self.join_deadline(ctx.now.uptime).filter(|_| has_ipv6);
+        until.inspect(|until| effects.requeue_all(*until)).is_some()
+    }
+
+    /// When the wait for the first read ends, unless it has ended.
+    fn join_deadline(&self, now: Uptime) -> Option<Uptime> {
+        let until = self.watched_since? + MAX_JOIN_DELAY;
+        (self.is_reading(now) && now < until).then_some(until)
     }
 
     pub(crate) fn apply_event(
@@ -188,6 +206,7 @@ mod tests {
             (Some(500), false, deadline, false),
         ] {
             let mut guard = CalicoGuard {
+                watched_since: Some(start),
                 read_deadline: Some(deadline),
                 ..CalicoGuard::default()
             };
@@ -205,6 +224,12 @@ mod tests {
                 guard.apply_event(start, watcher::Event::InitDone, effects);
             }
             assert_eq!(guard.is_reading(now), expected, "{code:?}, listed: {is_listed}");
+            assert_eq!(
+                guard.join_deadline(now).is_some(),
+                expected,
+                "{code:?}, listed: {is_listed}"
+            );
+            assert_eq!(guard.join_deadline(start + MAX_JOIN_DELAY), None);
         }
     }
 }
