@@ -27,7 +27,8 @@ pub const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-b
 
 const MAX_LISTED_ADDRESSES: usize = 4;
 const MAX_LISTED_SERVICES: usize = 10;
-const REHASH_CAUSE: &str = "Routers may rehash them to nodes in another subnet, which cannot forward them back";
+const REHASH_CAUSE: &str = "Routers may rehash them to nodes in another subnet, which cannot forward them back \
+    without lbnodeagent.rackTunnel";
 
 /// The result of draining or undraining a node.
 #[derive(Debug, Serialize)]
