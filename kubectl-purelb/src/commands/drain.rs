@@ -154,14 +154,17 @@ pub fn announced_count(view: &ClusterView<'_>, name: &str) -> Option<u32> {
 
 /// Returns the local VIPs that another program has added to a node, and that its agent therefore doesn't remove.
 ///
-/// An address that is on all nodes belongs to a service proxy, such as kube-router, and is left out.
+/// An address that is on all live nodes belongs to a service proxy, such as kube-router, and is left out.
 pub fn copied_vips(view: &ClusterView<'_>, node: &str) -> Vec<IpAddr> {
     let foreign_addresses = |agent: &AgentView<'_>| -> Option<BTreeSet<IpAddr>> {
         let listed = agent.status?.addresses.iter();
         Some(listed.filter_map(|address| address.parse().ok()).collect())
     };
     let own = view.agents.get(node).and_then(foreign_addresses).unwrap_or_default();
-    let all: Vec<_> = view.agents.values().filter_map(foreign_addresses).collect();
+    let live = view
+        .reporting_agents()
+        .filter(|(name, _)| !view.dead_nodes.contains(name));
+    let all: Vec<_> = live.filter_map(|(_, agent)| foreign_addresses(agent)).collect();
     let is_on_all_nodes = |ip: &IpAddr| all.iter().all(|addresses| addresses.contains(ip));
     let unusual: Vec<IpAddr> = own.into_iter().filter(|ip| !is_on_all_nodes(ip)).collect();
 

@@ -299,11 +299,20 @@ fn drain_fails_while_node_has_a_copy_of_a_vip() {
     for (name, nodes_with_address, address, is_complete) in [
         ("a copy", 1, "10.0.0.1", false),
         ("a service proxy's address", 3, "10.0.0.1", true),
+        (
+            "a service proxy's address, which a dead node lacks",
+            2,
+            "10.0.0.1",
+            true,
+        ),
         ("no Service's address", 1, "10.0.0.2", true),
     ] {
         let mut cluster = healthy_cluster();
         for lbnode in &mut cluster.lbnodes[..nodes_with_address] {
             lbnode.status.as_mut().unwrap().addresses.push(address.into());
+        }
+        if nodes_with_address == 2 {
+            cluster.lbnodes[2].status.as_mut().unwrap().renewed = None;
         }
 
         let copies = drain::copied_vips(&ClusterView::new(&cluster), "a");
