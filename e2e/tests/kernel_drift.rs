@@ -149,20 +149,29 @@ fn copied_vips_are_adopted_and_leave_in_a_drain() -> Result<()> {
         lab.exec("w11", ["sh", "-ec", MOVE_TO_BRIDGE]).await?;
         wait_for_lifetime(lab, "br0", true).await?;
 
-        // A service proxy's own interface is left alone.
+        // A service proxy's own interface is left alone, and so is a floating IP that is also a routed VIP.
         let proxy_link = [
             "link add proxy0 arp off type veth peer name proxy1",
-            "address add 10.200.0.1/32 dev proxy0",
+            "address add 10.31.200.2/32 dev proxy0",
+            "address add 10.200.0.1/32 dev br0",
         ];
         run_ip_commands(lab, "w11", &proxy_link).await?;
+
+        assert_stays("both stay", Duration::from_secs(2), async || {
+            for (device, vip) in [("proxy0", VIP_V4), ("br0", ROUTED_VIP)] {
+                let kept = lab.exec("w11", ["ip", "address", "show", "dev", device]).await?;
+                ensure!(kept.contains(vip), "{kept}");
+            }
+            Ok(())
+        })
+        .await?;
+        run_ip_commands(lab, "w11", &["link del proxy0"]).await?;
 
         let node = &lab.node("w11")?.name;
         lab.run_plugin(["drain", node]).await?.into_stdout()?;
         for vip in [VIP_V4, VIP_V6] {
             lab.wait_for_holders(vip, None, &["m"], WAIT_TIMEOUT).await?;
         }
-        let kept = lab.exec("w11", ["ip", "address", "show", "dev", "proxy0"]).await?;
-        ensure!(kept.contains(ROUTED_VIP), "{kept}");
 
         // An address that appears while the agent doesn't have the VIP stays, so the node isn't drained.
         tokio::time::sleep(Duration::from_secs(10)).await;

@@ -24,7 +24,7 @@ pub(super) struct VipAdopter {
     foreign: BTreeSet<IpAddr>,
     /// The addresses that the last full sync adopted. They stay adopted until they are marked or removed.
     adopted: BTreeSet<LinkAddress>,
-    /// The VIPs that this node has stopped announcing, each with the time.
+    /// The local VIPs that this node has stopped announcing, each with the time.
     released: BTreeMap<IpAddr, Uptime>,
 }
 
@@ -36,11 +36,11 @@ impl VipAdopter {
     /// Separates the VIPs in `kernel` from the other addresses, and counts copies as VIPs. Kube-OVN, for example, moves
     /// all addresses of a NIC to its bridge, without their marks and lifetimes.
     ///
-    /// An unmarked address is a copy if it has appeared while this node was announcing that VIP.
+    /// An unmarked address is a copy if it has appeared while this node was announcing that local VIP. Routed VIPs
+    /// don't count, because every node has them, and a tool for floating IPs may add one to a NIC on purpose.
     pub(super) fn adopt_copies(
         &mut self,
         ctx: &Context,
-        config: &NodeConfig,
         kernel: KernelSnapshot,
         is_announced: impl Fn(IpAddr) -> bool,
     ) -> NodeNetwork {
@@ -48,8 +48,7 @@ impl VipAdopter {
 
         // Service proxies such as kube-proxy and kube-router keep all VIPs on a dummy interface of their own.
         let is_proxy_link = |link: &Link| link.is_loopback || link.is_noarp || link.name == IPVS_INTERFACE;
-        let links = kernel.links.iter();
-        let links = links.filter(|link| config.is_dummy(&link.name) || !is_proxy_link(link));
+        let links = kernel.links.iter().filter(|link| !is_proxy_link(link));
         let links: BTreeSet<u32> = links.map(|link| link.index).collect();
 
         let node_ips = node_ips(ctx);

@@ -94,6 +94,10 @@ impl AnnouncedVip {
     }
 }
 
+fn is_local(plan: &VipPlan, ip: IpAddr) -> bool {
+    matches!(plan.placements.get(&ip), Some(Placement::Local(_)))
+}
+
 /// The placement of some or all VIPs in one step.
 #[derive(Debug)]
 pub(crate) struct PlacementDecision {
@@ -234,8 +238,8 @@ impl VipPlanner {
         if !self.has_planned {
             return self.adopter.adopt_leftovers(ctx, config, kernel);
         }
-        let is_announced = |ip| self.announced.contains_key(&ip);
-        self.adopter.adopt_copies(ctx, config, kernel, is_announced)
+        let is_announced = |ip| self.announced.contains_key(&ip) && is_local(&self.plan, ip);
+        self.adopter.adopt_copies(ctx, kernel, is_announced)
     }
 
     /// Records the owners of VIPs before this node joins the elections.
@@ -566,7 +570,9 @@ impl VipPlanner {
             self.announced.insert(ip, vip);
         } else {
             self.announced.remove(&ip);
-            self.adopter.record_release(ctx.now.uptime, ip);
+            if is_local(&self.plan, ip) {
+                self.adopter.record_release(ctx.now.uptime, ip);
+            }
         }
     }
 
