@@ -351,8 +351,8 @@ impl HostOperations for LinuxHost<'_> {
         self.kernel.ensure_hidden_link(alias)
     }
 
-    fn ignores_arp(&mut self, interface: &str) -> bool {
-        linux::sysctl::ignores_arp_for_hidden_vips(interface)
+    fn breaks_arp(&mut self, interface: &str, is_numbered: bool) -> bool {
+        linux::sysctl::breaks_arp_for_hidden_vips(interface, is_numbered)
     }
 
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome {

@@ -60,7 +60,7 @@ impl HidingReason {
 /// Why a VIP stays on its uplink although there is a reason to hide it. LBNodes store the variants' names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString)]
 pub enum HidingObstacle {
-    /// Nobody would answer ARP requests for the VIP.
+    /// Nobody would answer ARP requests for the VIP, or the node's own requests would come from another subnet.
     ArpIgnore,
     /// Calico doesn't skip links that are down, and its method would choose the VIP there.
     CalicoMethod,
@@ -72,7 +72,7 @@ impl HidingObstacle {
     /// The obstacle as a phrase for messages.
     pub const fn description(self) -> &'static str {
         match self {
-            Self::ArpIgnore => "the sysctl arp_ignore, which kube-proxy's strictARP sets, would stop the ARP replies",
+            Self::ArpIgnore => "the sysctl arp_ignore, or arp_announce on a link without a node IP, would break ARP",
             Self::CalicoMethod => "Calico's autodetection method would take a hidden VIP for the node IP",
             Self::CalicoUnreadable => "the agent can't read Calico's autodetection method",
             Self::NoLink => "the kernel refuses to set up the link dummy-vip0",
@@ -82,7 +82,7 @@ impl HidingObstacle {
     /// Tells the user how to remove the obstacle.
     pub const fn advice(self) -> &'static str {
         match self {
-            Self::ArpIgnore => "Set arp_ignore to 0, unless kube-proxy runs in IPVS mode",
+            Self::ArpIgnore => "Set both to 0, unless kube-proxy runs in IPVS mode, whose strictARP sets them",
             Self::CalicoMethod | Self::CalicoUnreadable => IdentityProgram::Calico.advice(crds::Family::V4),
             Self::NoLink => "Load the dummy kernel module, and check the agent's log",
         }
@@ -109,7 +109,7 @@ pub struct VipHiding {
     pub calico: Ipv4Detection,
     /// The uplinks that have no IPv4 address of the node, and that `first-found` doesn't skip.
     pub unnumbered_links: BTreeSet<u32>,
-    /// The uplinks that answer ARP requests only for their own addresses.
+    /// The uplinks that have [`HidingObstacle::ArpIgnore`].
     pub links_ignoring_arp: BTreeSet<u32>,
     /// Index of the link for hidden VIPs, if it has been set up.
     pub link: Option<u32>,

@@ -6,14 +6,22 @@ pub fn read_sysctl(name: &str) -> Option<u64> {
     text.ok()?.trim().parse().ok()
 }
 
-/// The `arp_ignore` value that applies to an interface: the greater of its own and that of `all`.
-pub fn read_arp_ignore(interface: &str) -> Option<u64> {
-    let [all, own] = ["all", interface].map(|name| read_sysctl(&format!("ipv4/conf/{name}/arp_ignore")));
+/// The value of an IPv4 setting that applies to an interface: the greater of its own and that of `all`.
+fn read_ipv4_setting(interface: &str, setting: &str) -> Option<u64> {
+    let [all, own] = ["all", interface].map(|name| read_sysctl(&format!("ipv4/conf/{name}/{setting}")));
     all.max(own)
 }
 
-/// Whether the kernel ignores an interface's ARP requests for a hidden VIP. The values 1 and 2 require the address to
-/// be on that interface, and 8 stops all replies.
-pub fn ignores_arp_for_hidden_vips(interface: &str) -> bool {
+pub fn read_arp_ignore(interface: &str) -> Option<u64> {
+    read_ipv4_setting(interface, "arp_ignore")
+}
+
+/// Whether a sysctl would break ARP for a hidden VIP on an interface.
+///
+/// The `arp_ignore` values 1 and 2 require the address to be on that interface, and 8 stops all replies. With
+/// `arp_announce`, an interface without an IPv4 address sends its requests from the node IP, which strict neighbours
+/// ignore.
+pub fn breaks_arp_for_hidden_vips(interface: &str, is_numbered: bool) -> bool {
     matches!(read_arp_ignore(interface), Some(1 | 2 | 8))
+        || (!is_numbered && read_ipv4_setting(interface, "arp_announce") > Some(0))
 }

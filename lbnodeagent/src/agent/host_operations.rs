@@ -27,8 +27,8 @@ pub trait HostOperations {
     fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError>;
     /// Creates the link for hidden VIPs if it doesn't exist, sets it down, and gives it an alias. Returns its index.
     fn ensure_hidden_link(&mut self, alias: &str) -> Result<u32, KernelError>;
-    /// Whether `arp_ignore` keeps an interface from answering ARP requests for hidden VIPs.
-    fn ignores_arp(&mut self, interface: &str) -> bool;
+    /// Whether a sysctl would break ARP for hidden VIPs on an interface, with or without an IPv4 address of the node.
+    fn breaks_arp(&mut self, interface: &str, is_numbered: bool) -> bool;
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome;
     async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AddressChangeResult>;
     /// Collects the replies since the last round of health checks, and reads the kernel state that `round` asks for.

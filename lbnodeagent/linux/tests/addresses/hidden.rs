@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crds::lbnodeagent::HIDDEN_INTERFACE;
 use linux::kernel::{AddressChange, AddressLifetime, KernelClient, VipAddress};
-use linux::sysctl::ignores_arp_for_hidden_vips;
+use linux::sysctl::breaks_arp_for_hidden_vips;
 
 use super::common::{NeighborHost, addr, find_link, in_namespace, ip, ip_addresses, kernel_with_eth0};
 use super::{NODE_V4, adopt_none, reconcile};
@@ -109,8 +109,19 @@ fn arp_ignore_is_recognised_exactly_if_it_stops_the_replies() {
             for (name, value) in [("all", all), ("eth0", own)] {
                 std::fs::write(format!("/proc/sys/net/ipv4/conf/{name}/arp_ignore"), value.to_string()).unwrap();
             }
-            let is_ignored = ignores_arp_for_hidden_vips("eth0");
+            let is_ignored = breaks_arp_for_hidden_vips("eth0", true);
             assert_eq!(resolves(&neighbor, VIPS[0]), !is_ignored, "all: {all}, eth0: {own}");
+        }
+    });
+}
+
+#[test]
+fn arp_announce_prevents_hiding_only_on_a_link_without_an_address() {
+    in_namespace(async || {
+        let _kernel = kernel_with_eth0().await;
+        for (value, is_numbered, expected) in [("0", false, false), ("2", true, false), ("1", false, true)] {
+            std::fs::write("/proc/sys/net/ipv4/conf/all/arp_announce", value).unwrap();
+            assert_eq!(breaks_arp_for_hidden_vips("eth0", is_numbered), expected, "{value}");
         }
     });
 }

@@ -46,6 +46,8 @@ struct ActiveHiding {
     obstacle: Option<HidingObstacle>,
     /// The names of the links on which IPv4 VIPs are announced.
     uplinks: BTreeMap<u32, String>,
+    /// The uplinks that have an IPv4 address of the node.
+    numbered: BTreeSet<u32>,
     links_ignoring_arp: BTreeSet<u32>,
     next_check: Uptime,
 }
@@ -98,7 +100,12 @@ impl HidingGuard {
         }
         let uplinks = uplinks.iter().map(|(index, link)| (*index, link.name.clone()));
         let uplinks: BTreeMap<u32, String> = uplinks.collect();
-        hiding.links_ignoring_arp = find_links_ignoring_arp(&uplinks, host);
+        let own = kernel.addresses.iter().filter(|address| address.ip.is_ipv4());
+        let numbered = own
+            .map(|address| address.link)
+            .filter(|link| uplinks.contains_key(link));
+        let numbered = numbered.collect();
+        hiding.links_ignoring_arp = find_links_ignoring_arp(&uplinks, &numbered, host);
 
         let obstacle = find_obstacle(ctx, network, &hiding, &uplinks);
         if self.active.as_ref().map(|it| (it.reason, it.obstacle)) != Some((reason, obstacle)) {
@@ -108,6 +115,7 @@ impl HidingGuard {
             reason,
             obstacle,
             uplinks,
+            numbered,
             links_ignoring_arp: hiding.links_ignoring_arp.clone(),
             next_check: now + ARP_CHECK_INTERVAL,
         });
@@ -122,7 +130,7 @@ impl HidingGuard {
     pub(crate) fn check_arp(&mut self, now: Uptime, host: &mut impl HostOperations, effects: &mut EffectQueue) {
         if let Some(active) = self.active.as_mut().filter(|active| active.next_check <= now) {
             active.next_check = now + ARP_CHECK_INTERVAL;
-            if find_links_ignoring_arp(&active.uplinks, host) != active.links_ignoring_arp {
+            if find_links_ignoring_arp(&active.uplinks, &active.numbered, host) != active.links_ignoring_arp {
                 effects.requeue_all(now);
             }
         }
@@ -177,8 +185,14 @@ fn detect_platform(ctx: &Context) -> Option<Platform> {
     (is_single && ctx.cluster.local_labels().contains_key(MICROK8S_LABEL)).then_some(Platform::SingleMicroK8s)
 }
 
-fn find_links_ignoring_arp(uplinks: &BTreeMap<u32, String>, host: &mut impl HostOperations) -> BTreeSet<u32> {
-    let ignoring = uplinks.iter().filter(|(_, name)| host.ignores_arp(name));
+fn find_links_ignoring_arp(
+    uplinks: &BTreeMap<u32, String>,
+    numbered: &BTreeSet<u32>,
+    host: &mut impl HostOperations,
+) -> BTreeSet<u32> {
+    let ignoring = uplinks
+        .iter()
+        .filter(|(index, name)| host.breaks_arp(name, numbered.contains(index)));
     ignoring.map(|(index, _)| *index).collect()
 }
 

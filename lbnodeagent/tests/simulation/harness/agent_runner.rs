@@ -556,7 +556,7 @@ impl HostOperations for SimHost<'_> {
         Err(refusal("create dummy link dummy-vip0"))
     }
 
-    fn ignores_arp(&mut self, _: &str) -> bool {
+    fn breaks_arp(&mut self, _: &str, _: bool) -> bool {
         false
     }
 
