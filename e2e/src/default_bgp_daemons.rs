@@ -206,7 +206,7 @@ fn bird_config(node: &LabNode) -> String {
         "log stderr all;\n\
          router id {ipv4};\n\
          protocol device {{ scan time 1; }}\n\
-         protocol direct {{ ipv4; ipv6; interface \"kube-lb0\"; }}\n\
+         protocol direct {{ ipv4; ipv6; interface \"*-lb0\"; }}\n\
          protocol bgp uplink1 {{\n  \
            local {ipv4} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV4} external as {ROUTER_AS};\n  {timers}\n  \
            ipv4 {{ {export} }};\n\

@@ -189,7 +189,10 @@ async fn run_steps(site: &mut CniSite<'_>) {
             .await;
     }
     site.run_step("VLAN", reachability::check_vlan).await;
-    site.run_step("demo", reachability::check_demo_services).await;
+    // The demo's BIRD can't run beside Calico's. `routing::calico_bgp` has Calico advertise routed VIPs instead.
+    if site.plugin != CniPlugin::Calico {
+        site.run_step("demo", reachability::check_demo_services).await;
+    }
     if site.plugin == CniPlugin::Cilium {
         site.run_step("Cilium's BGP", cilium_features::check_bgp).await;
         // Must be last: after denied connections, the owner serves that client without forwarding for five minutes.
