@@ -51,7 +51,7 @@ pub struct TunnelPaths {
 pub struct TunnelChange {
     /// `None` removes both.
     pub desired: Option<Arc<TunnelConfig>>,
-    /// What the kernel has, if that is known.
+    /// The tunnel's state in the kernel, if it is known.
     pub previous: Option<Arc<TunnelConfig>>,
 }
 
@@ -229,7 +229,7 @@ impl TunnelPlanner {
         let Some(link) = self.link else {
             return Vec::new();
         };
-        // Every node's guard admits this address, also if its agent is away and its list of VIPs is outdated.
+        // Every node's guard admits this address, even if its agent is down and its list of VIPs is outdated.
         let to_probe = |(peer, family)| HopProbe {
             hop: PeerHop { link, peer, family },
             target: SocketAddr::new(next_hop(LOCAL_INDEX, family), TUNNEL_PORT),

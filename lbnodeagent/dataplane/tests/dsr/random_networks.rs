@@ -66,7 +66,7 @@ enum NodeFault {
     NoTunnel,
     /// Its link has been deleted, so the packets for far peers follow the default route.
     LostLink,
-    /// It takes its rack mates for far peers, but they reach it directly.
+    /// The node treats the other nodes in its rack as far peers, but they reach it directly.
     SeesNoRackMates,
 }
 
