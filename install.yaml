@@ -1155,7 +1155,7 @@ spec:
                     type: boolean
                   penalties:
                     additionalProperties:
-                      format: uint32
+                      maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     description: >-

@@ -306,14 +306,18 @@ fn schema_property<'a>(schema: &'a mut JSONSchemaProps, path: &[&str]) -> Option
     Some(current)
 }
 
-/// Returns the schemas directly below `schema`: an object's properties, or an array's item schema.
+/// Returns the schemas directly below `schema`: an object's properties, an array's items, or a map's values.
 fn child_schemas(schema: &mut JSONSchemaProps) -> impl Iterator<Item = &mut JSONSchemaProps> {
     let items = match &mut schema.items {
         Some(JSONSchemaPropsOrArray::Schema(items)) => Some(&mut **items),
         _ => None,
     };
-    let properties = schema.properties.iter_mut();
-    properties.flat_map(|properties| properties.values_mut()).chain(items)
+    let values = match &mut schema.additional_properties {
+        Some(JSONSchemaPropsOrBool::Schema(values)) => Some(&mut **values),
+        _ => None,
+    };
+    let properties = schema.properties.iter_mut().flat_map(|it| it.values_mut());
+    properties.chain(items).chain(values)
 }
 
 #[cfg(test)]
@@ -333,5 +337,14 @@ mod tests {
 
         assert_eq!(defaults, [Some(JSON(json!("Auto"))), None]);
         assert_eq!(schemas[0], schemas[1]);
+    }
+
+    /// The API server warns about these formats whenever the CRDs are applied.
+    #[test]
+    fn no_schema_has_an_unsigned_format() {
+        for (file, definition) in definitions() {
+            let text = serde_json::to_string(&definition).unwrap();
+            assert!(!text.contains(r#""format":"uint"#), "{file}");
+        }
     }
 }
