@@ -22,10 +22,11 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use crds::bgp::{BgpConfig, BgpNeighbor, RemoteAs, SecretKey};
-use crds::lbnodeagent::{DUMMY_INTERFACE, is_valid_link_name};
+use crds::lbnodeagent::{DUMMY_INTERFACE, LocalConfig, is_valid_link_name};
 use crds::problem::ProblemSource;
 use crds::{Family, LBNodeAgent};
-use decisions::placement::config;
+use decisions::placement::config::{self, NodeConfig};
+use decisions::placement::kernel::KernelSnapshot;
 use ipnet::IpNet;
 use kube::ResourceExt;
 use kube::core::SelectorExt;
@@ -103,6 +104,7 @@ impl BgpNode {
 #[derive(Clone, Copy)]
 struct SessionInputs<'a> {
     kind: DaemonKind,
+    kernel: &'a KernelSnapshot,
     /// Returns a password, or the reason why it can't be read.
     read_password: &'a dyn Fn(&SecretKey) -> Result<String, String>,
 }
@@ -287,6 +289,9 @@ fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: SessionInputs<'_>
         plan.problems.push(problem);
         plan.source.get_or_insert(ProblemSource::lbnodeagent(None));
         DUMMY_INTERFACE.clone_into(&mut plan.settings.interface);
+    } else if local.is_some_and(|local| is_dummy_refused(local, node, ctx.kernel)) {
+        // The agent reports this mistake. As a problem here, it would keep the daemon on the refused interface.
+        DUMMY_INTERFACE.clone_into(&mut plan.settings.interface);
     }
 
     let selected = select_bgp_config(agents, &node.labels).map(|(agent, bgp)| (config::namespaced_name(agent), bgp));
@@ -303,6 +308,11 @@ fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: SessionInputs<'_>
         plan.source.get_or_insert(ProblemSource::lbnodeagent(name));
     }
     plan
+}
+
+/// Whether the agent puts routed VIPs on the default dummy interface instead of the configured one.
+fn is_dummy_refused(local: &LocalConfig, node: &BgpNode, kernel: &KernelSnapshot) -> bool {
+    NodeConfig::from_spec(local).is_ok_and(|mut it| it.replace_unusable_dummy(kernel, &node.internal_ips).is_some())
 }
 
 /// Selects the LBNodeAgent whose `spec.bgp` applies to a node. One with a matching `nodeSelector` takes precedence over
@@ -550,6 +560,7 @@ fn check_password(password: &str, kind: DaemonKind) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use crds::ServiceGroup;
+    use decisions::placement::kernel::{KernelAddress, Link};
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
@@ -597,8 +608,23 @@ mod tests {
             "none" => Err("is missing".to_owned()),
             key => Ok(key.to_owned()),
         };
+        let uplink = Link {
+            index: 1,
+            name: "eth0".into(),
+            ..Link::default()
+        };
+        let kernel = KernelSnapshot {
+            links: vec![uplink],
+            addresses: node
+                .internal_ips
+                .iter()
+                .map(|ip| KernelAddress::new(1, *ip, 24))
+                .collect(),
+            ..KernelSnapshot::default()
+        };
         let ctx = SessionInputs {
             kind,
+            kernel: &kernel,
             read_password: &password,
         };
         plan_sessions(&agents.iter().collect::<Vec<_>>(), node, ctx)
@@ -617,6 +643,18 @@ mod tests {
         let plan = plan_for(DaemonKind::Bird, &[agent("default", &json!({"bgp": bgp}))]);
         assert_eq!((plan.problems, plan.warnings), (Vec::new(), Vec::new()));
         config_without_groups(plan.settings)
+    }
+
+    #[test]
+    fn daemon_reads_the_interface_that_the_agent_uses() {
+        for (configured, expected) in [("lb1", "lb1"), ("eth0", "kube-lb0"), ("dummy-vip0", "kube-lb0")] {
+            let spec = json!({"local": {"dummyInterface": configured}, "bgp": {"neighbors": []}});
+            let plan = plan_for(DaemonKind::Bird, &[agent("default", &spec)]);
+            assert_eq!(
+                (plan.settings.interface.as_str(), plan.problems),
+                (expected, Vec::new())
+            );
+        }
     }
 
     /// Returns the commands for a bgpd that has just started.

@@ -136,6 +136,7 @@ impl ConfigLoader {
 
         let ctx = SessionInputs {
             kind: self.daemon.kind,
+            kernel,
             read_password: &|secret| read_password(&self.passwords, secret),
         };
         let plan = plan_sessions(&objects.agents, &parse_node(objects.node, routes, kernel), ctx);
