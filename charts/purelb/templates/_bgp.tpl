@@ -137,11 +137,6 @@ neighbors:
 {{- end }}
 {{- end }}
 
-{{/* Name of the interface whose addresses are announced. */}}
-{{- define "purelb.bgp.interface" -}}
-{{- .Values.lbnodeagent.dummyInterface | default .Values.lbnodeagent.extlbint | default "kube-lb0" }}
-{{- end }}
-
 {{/* Name of the DaemonSet of a routing daemon, for a group of nodes. Called with {root, kind, daemon}. */}}
 {{- define "purelb.bgp.name" -}}
 {{- if .root.Values.plainManifest }}purelb-{{ .daemon }}
