@@ -3,6 +3,7 @@
 use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::finding::preinstall_findings;
 use kubectl_purelb::view::ClusterView;
+use serde_json::json;
 
 use crate::fixtures::healthy_cluster;
 
@@ -33,11 +34,18 @@ fn only_changes_that_lie_ahead_are_listed() {
 }
 
 #[test]
-fn dummy_interface_that_is_an_uplink_is_listed() {
-    for (dummy, expected) in [("eth0", &["PLB125", "PLB126"][..]), ("vip0", &["PLB125"])] {
+fn dummy_interface_that_the_agents_will_refuse_is_listed() {
+    for (config, is_listed) in [
+        (json!({"dummyInterface": "eth0"}), true),
+        (json!({"dummyInterface": "eth1", "interfaces": ["eth1"]}), true),
+        (json!({"dummyInterface": "eth1", "localInterface": "^eth"}), true),
+        (json!({"dummyInterface": "vip0", "localInterface": ".*"}), false),
+        (json!({"dummyInterface": "vip0"}), false),
+    ] {
         let mut cluster = healthy_cluster();
-        let config = serde_json::json!({"dummyInterface": dummy});
-        cluster.agent_configs[0].spec.local = Some(serde_json::from_value(config).unwrap());
-        assert_eq!(codes_with_agents_of("0.12.0", cluster), expected, "{dummy}");
+        cluster.agent_configs[0].spec.local = Some(serde_json::from_value(config.clone()).unwrap());
+        let codes = codes_with_agents_of("0.12.0", cluster);
+        let expected: &[_] = if is_listed { &["PLB125", "PLB126"] } else { &["PLB125"] };
+        assert_eq!(codes, expected, "{config}");
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crds::lbnodeagent::DUMMY_INTERFACE;
+use decisions::placement::config::NodeConfig;
 
 use crate::cluster::snapshot::parse_version;
 use crate::cluster::subject::Subject;
@@ -45,18 +46,21 @@ fn check_dummy_interfaces(view: &ClusterView<'_>) -> Vec<Finding> {
     let findings = nodes_by_interface.into_iter().map(|(interface, nodes)| {
         let message = format!(
             "dummyInterface {interface:?} is one of the node's own interfaces, so routed VIPs will move to \
-             {DUMMY_INTERFACE}. Choose an unused name first, and have your routing daemon read that interface"
+             {DUMMY_INTERFACE}. If you configure your routing daemon yourself, add that interface. Don't change the \
+             field before the upgrade, because the old agents would delete {interface:?} unless it is a physical NIC"
         );
         PLB126.finding(Subject::nodes(nodes), message)
     });
     findings.collect()
 }
 
-/// Returns a node's `dummyInterface` if it has a default route, or is listed for local VIPs.
+/// Returns a node's `dummyInterface` if it has a default route, or is selected for local VIPs.
 fn misused_interface<'a>(agent: &AgentView<'a>) -> Option<&'a str> {
-    let (config, status) = (agent.config?.spec.local.as_ref()?, agent.status?);
-    let dummy = config.dummy_interface();
-    let uplinks = status.default_interface_v4.iter().chain(&status.default_interface_v6);
-    let mut in_use = uplinks.chain(config.interfaces.iter().flatten());
-    (dummy != DUMMY_INTERFACE && in_use.any(|name| name == dummy)).then_some(dummy)
+    let (spec, status) = (agent.config?.spec.local.as_ref()?, agent.status?);
+    let (dummy, config) = (spec.dummy_interface(), NodeConfig::from_spec(spec).ok()?);
+
+    let mut uplinks = status.default_interface_v4.iter().chain(&status.default_interface_v6);
+    // A pattern such as `.*` also matches real dummy interfaces, which the agents accept.
+    let is_selected = config.selects_by_name(dummy) && !config.selects_by_name(DUMMY_INTERFACE);
+    (is_selected || uplinks.any(|name| name == dummy)).then_some(dummy)
 }
