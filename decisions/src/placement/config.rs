@@ -249,15 +249,10 @@ impl NodeConfig {
         Some(problem)
     }
 
-    /// Whether `localInterface` or `interfaces` selects this name for local VIPs.
-    pub fn selects_by_name(&self, name: &str) -> bool {
-        let is_matched = matches!(&self.local_interfaces, InterfaceSelector::Matching(it) if it.is_match(name));
-        is_matched || self.extra_interfaces.iter().any(|extra| extra == name)
-    }
-
     /// Whether a link can carry local VIPs, and is either an uplink or selected for them.
     fn is_local_link(&self, link: &Link, kernel: &KernelSnapshot, node_ips: &[IpAddr]) -> bool {
-        let is_selected = self.selects_by_name(&link.name);
+        let is_matched = matches!(&self.local_interfaces, InterfaceSelector::Matching(it) if it.is_match(&link.name));
+        let is_selected = is_matched || self.extra_interfaces.contains(&link.name);
         let has_default_route = kernel.default_routes.iter().any(|route| route.link == link.index);
         let mut own_addresses = kernel.addresses_on(link.index).filter(|address| !address.is_managed);
         let has_node_ip = own_addresses.any(|address| node_ips.contains(&address.ip));

@@ -38,8 +38,8 @@ fn dummy_interface_that_the_agents_will_refuse_is_listed() {
     for (config, is_listed) in [
         (json!({"dummyInterface": "eth0"}), true),
         (json!({"dummyInterface": "eth1", "interfaces": ["eth1"]}), true),
-        (json!({"dummyInterface": "eth1", "localInterface": "^eth"}), true),
-        (json!({"dummyInterface": "vip0", "localInterface": ".*"}), false),
+        (json!({"dummyInterface": "eth1", "localInterface": "eth1"}), true),
+        (json!({"dummyInterface": "extlb0", "localInterface": "^e"}), false),
         (json!({"dummyInterface": "vip0"}), false),
     ] {
         let mut cluster = healthy_cluster();

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crds::lbnodeagent::DUMMY_INTERFACE;
-use decisions::placement::config::NodeConfig;
 
 use crate::cluster::snapshot::parse_version;
 use crate::cluster::subject::Subject;
@@ -46,21 +45,23 @@ fn check_dummy_interfaces(view: &ClusterView<'_>) -> Vec<Finding> {
     let findings = nodes_by_interface.into_iter().map(|(interface, nodes)| {
         let message = format!(
             "dummyInterface {interface:?} is one of the node's own interfaces, so routed VIPs will move to \
-             {DUMMY_INTERFACE}. If you configure your routing daemon yourself, add that interface. Don't change the \
-             field before the upgrade, because the old agents would delete {interface:?} unless it is a physical NIC"
+             {DUMMY_INTERFACE}. If it is a physical NIC, choose an unused name first. Otherwise, change the field \
+             only after the upgrade, because the old agents would delete the interface. The VIPs are then down until \
+             the routing daemon reads {DUMMY_INTERFACE}"
         );
         PLB126.finding(Subject::nodes(nodes), message)
     });
     findings.collect()
 }
 
-/// Returns a node's `dummyInterface` if it has a default route, or is selected for local VIPs.
+/// Returns a node's `dummyInterface` if it has a default route, or is named for local VIPs. A match with a pattern in
+/// `localInterface` doesn't count, because no object shows whether the interface is a real dummy, which agents accept.
 fn misused_interface<'a>(agent: &AgentView<'a>) -> Option<&'a str> {
-    let (spec, status) = (agent.config?.spec.local.as_ref()?, agent.status?);
-    let (dummy, config) = (spec.dummy_interface(), NodeConfig::from_spec(spec).ok()?);
+    let (config, status) = (agent.config?.spec.local.as_ref()?, agent.status?);
+    let dummy = config.dummy_interface();
 
-    let mut uplinks = status.default_interface_v4.iter().chain(&status.default_interface_v6);
-    // A pattern such as `.*` also matches real dummy interfaces, which the agents accept.
-    let is_selected = config.selects_by_name(dummy) && !config.selects_by_name(DUMMY_INTERFACE);
-    (is_selected || uplinks.any(|name| name == dummy)).then_some(dummy)
+    let uplinks = status.default_interface_v4.iter().chain(&status.default_interface_v6);
+    let mut listed = uplinks.chain(config.interfaces.iter().flatten());
+    let is_in_use = config.local_interface() == dummy || listed.any(|name| name == dummy);
+    (dummy != DUMMY_INTERFACE && is_in_use).then_some(dummy)
 }
