@@ -8,6 +8,9 @@
 //! has already probed its kernel. A node that has only left the gossip counts as alive, because gossip only monitors
 //! agents. If a dead node replies again, it may have rebooted and have no Pods yet. It therefore counts as dead until
 //! its agent is back, or until its kernel has been replying for `RECOVERY_DELAY`.
+//!
+//! A suspect that has never replied to the failure detector may have died before this node began to probe it, or it
+//! may be behind a firewall. Until the first probe result arrives, only new connections avoid its Pods.
 
 pub mod prober;
 #[cfg(test)]
@@ -34,8 +37,8 @@ pub struct DeadNodes {
     pub nodes: BTreeSet<NodeNameHash>,
     /// The nodes that have been dead long enough for open connections to their Pods to be reset.
     pub resetting: BTreeSet<NodeNameHash>,
-    /// Live nodes whose Pods can't be reached reliably in one IP family. New connections avoid these Pods, but open
-    /// connections aren't dropped.
+    /// Nodes that aren't known to be dead, but whose Pods can't be reached reliably in one IP family. New connections
+    /// avoid these Pods, but open connections aren't dropped.
     pub unreachable: BTreeSet<(NodeNameHash, Family)>,
 }
 
@@ -60,6 +63,8 @@ pub struct DeadNodeDetector {
     suspects: SuspectNodes,
     /// The suspects whose kernels don't reply to the failure detector.
     silent: BTreeSet<String>,
+    /// The nodes that have never replied to the failure detector.
+    unheard: BTreeSet<String>,
     /// The suspects that have failed a probe. If a suspect has since started to reply again, the value is the time of
     /// its first reply.
     recovering: BTreeMap<String, Option<Uptime>>,
@@ -87,8 +92,11 @@ impl DeadNodeDetector {
             .collect();
         let mut missing = BTreeSet::new();
         self.silent.clear();
-        for (target, state) in peer_states {
-            if *state == PeerState::Silent && !answering.contains(&target.node) {
+        self.unheard.clear();
+        for (target, state) in peer_states.iter().filter(|(it, _)| !answering.contains(&it.node)) {
+            if *state == PeerState::Unheard {
+                self.unheard.insert(target.node.clone());
+            } else if *state == PeerState::Silent {
                 missing.insert(target.node.as_str());
                 // The failure detector can only probe a kernel that is on the same link.
                 self.silent
@@ -154,6 +162,8 @@ impl DeadNodeDetector {
                     dead.nodes.insert(id);
                     waits.push(remaining);
                 }
+            } else if has_answered.is_none() && self.unheard.contains(name) {
+                dead.unreachable.extend([(id, Family::V4), (id, Family::V6)]);
             }
         }
 

@@ -82,6 +82,30 @@ fn silent_node_without_probe_reply_is_dead() {
 }
 
 #[test]
+fn unheard_suspect_gets_no_new_connections_until_it_is_probed() {
+    let unheard = [("a", 1, PeerState::Unheard)];
+    let answers_elsewhere = [("a", 1, PeerState::Unheard), ("a", 2, PeerState::Node)];
+    // The last column has the numbers of dead nodes and of unreachable IP families.
+    for (name, is_member, states, answer, expected) in [
+        ("a member", true, &unheard[..], None, (0, 0)),
+        ("not probed yet", false, &unheard, None, (0, 2)),
+        ("answers the probe", false, &unheard, Some(true), (0, 0)),
+        ("fails the probe", false, &unheard, Some(false), (1, 0)),
+        ("answers on another link", false, &answers_elsewhere, None, (0, 0)),
+    ] {
+        let mut detector = DeadNodeDetector::default();
+        let member_names = if is_member { &["this", "a"][..] } else { &["this"] };
+        for names in [&["this", "a"], member_names] {
+            detector.update_suspects(NOW, "this", &live_members(names), &peer_states(states), |_| true);
+        }
+
+        let results = SuspectProbeResults::from_iter(answer.map(|answer| ("a".to_owned(), (NOW, answer))));
+        let (dead, _) = detector.find_dead_nodes(NOW, &results, RESET_AFTER);
+        assert_eq!((dead.nodes.len(), dead.unreachable.len()), expected, "{name}");
+    }
+}
+
+#[test]
 fn reset_needs_delay_and_current_probe_result() {
     let mut detector = DeadNodeDetector::default();
     let node_exists = |_: &str| true;

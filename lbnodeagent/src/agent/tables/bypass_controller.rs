@@ -154,7 +154,7 @@ impl PodBypassController {
         let reset_after = reset_timeout(ctx.settings.reset_after_seconds).filter(|_| ctx.is_connected());
         let results = &ctx.job_results.suspect_answers;
         let (mut dead, recheck_in) = self.detector.find_dead_nodes(now, results, reset_after);
-        dead.unreachable.clone_from(&self.unreachable);
+        dead.unreachable.extend(&self.unreachable);
         if let Some(wait) = recheck_in {
             effects.requeue_all(now + wait);
         }
