@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use crds::annotations;
+use crds::state::MonitoredPeer;
 use e2e::failover_fixture::{VIP, VIP6, ipv6_service};
 use e2e::product_launcher::NAMESPACE;
 use e2e::{
@@ -141,6 +142,19 @@ impl OpenSessions {
     }
 }
 
+/// Waits until `watcher` receives the heartbeats of `node` on their link. After a cut, that takes over a second.
+async fn wait_until_watching(lab: &Lab, watcher: &str, node: &str) -> Result<()> {
+    let (host, name) = (lab.node(watcher)?.ipv4, &lab.node(node)?.name);
+    wait_until(&format!("{watcher} watches {node}"), LONG_TIMEOUT, async || {
+        let mut peers = lab.agent_state(host).await?.watches;
+        peers.retain(|peer| peer.node == *name);
+        let is_working = |peer: &MonitoredPeer| peer.interface == "eth0" && peer.verdict == "agent";
+        ensure!(!peers.is_empty() && peers.iter().all(is_working), "{peers:?}");
+        Ok(())
+    })
+    .await
+}
+
 /// Cuts off the owner of the IPv4 address, and another node that may own the IPv6 address.
 fn check_owner_death(proxy: ProxyMode, policy: &str) -> Result<()> {
     Lab::run(options_with_proxy(proxy), async |lab| {
@@ -154,6 +168,7 @@ fn check_owner_death(proxy: ProxyMode, policy: &str) -> Result<()> {
             lab.plug_in(node).await?;
             clients.check_alive(&format!("{node} was cut off"))?;
         }
+        wait_until_watching(&lab, "w12", "w11").await?;
         lab.wait_for_holders(&VIP.to_string(), None, &["w11"], LONG_TIMEOUT)
             .await?;
         clients.check_alive("the address is where it was")?;
@@ -175,6 +190,37 @@ fn dead_owner_keeps_other_connections() -> Result<()> {
 #[test]
 fn dead_owner_keeps_connections_iptables_local() -> Result<()> {
     check_owner_death(ProxyMode::Iptables, "Local")
+}
+
+/// The standby has not heard from the owner since its own cut, but the gossip still lists the owner.
+#[test]
+fn connections_survive_owner_death_as_standby_returns() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        start_cluster(&lab, "Cluster").await?;
+        let (owner, standby) = (lab.node("w11")?, lab.node("w12")?);
+        let (_lost, mut living) = OpenSessions::open(&lab)?.split_by_node(&owner.name);
+
+        lab.unplug("w12").await?;
+        sleep(Duration::from_secs(5)).await;
+        lab.plug_in("w12").await?;
+        lab.unplug("w11").await?;
+        living.check_alive("w11 is dead")?;
+
+        wait_until("w12 has the address and knows of the death", LONG_TIMEOUT, async || {
+            ensure!(
+                lab.addresses("w12", None)?.contains(&VIP.into()),
+                "it lacks the address"
+            );
+            let dead_nodes = lab.agent_state(standby.ipv4).await?.dead_nodes;
+            ensure!(dead_nodes == [owner.name.as_str()], "{dead_nodes:?}");
+            let table = lab.exec("w12", ["nft", "list table ip purelb-bypass"]).await?;
+            ensure!(table.contains("10.244.11."), "{table}");
+            Ok(())
+        })
+        .await?;
+        OpenSessions::open(&lab)?.check_alive("opened after the takeover")?;
+        living.check_alive("w12 has the address")
+    })
 }
 
 /// The workers forward as on the kernel of Talos. `make without-dup` runs all labs of this module that way.
