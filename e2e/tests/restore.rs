@@ -7,8 +7,8 @@ use e2e::{GroupManifest, Lab, LabOptions, ServiceManifest, collect_manifests, jo
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    KubectlQuery, ServiceClient, WAIT_TIMEOUT, dual_stack_group, get_field, local_group, shared_dns_services,
-    wait_for_announced_reason, wait_for_first_ingress,
+    KubectlQuery, ServiceClient, WAIT_TIMEOUT, dual_stack_group, get_field, local_group, merge_patch,
+    shared_dns_services, wait_for_announced_reason, wait_for_first_ingress,
 };
 
 const PAGE: &str = include_str!("../../docs/install.md");
@@ -177,8 +177,7 @@ fn cluster_administrator_restores_history_and_agent_settings() -> Result<()> {
 
         let set_bgp = async |bgp: Value| {
             let patch = json!({"spec": {"bgp": bgp}}).to_string();
-            let command = "patch lbnodeagent default -n purelb --type=merge -p".split(' ');
-            lab.kubectl(command.chain([patch.as_str()])).await
+            merge_patch(lab, "lbna/default", &patch).await
         };
         set_bgp(json!({"as": 64515, "neighbors": [{"address": "gateway", "as": 64512}]})).await?;
 

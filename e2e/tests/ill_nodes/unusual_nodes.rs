@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use serde_json::json;
 
 use super::site::{NO_FORWARDING, NO_ROUTE, Site, VIP};
-use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, check_holders_stay, routed_group};
+use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, check_holders_stay, merge_patch, routed_group};
 use crate::vlan::site::run_script;
 
 /// Longer than any check needs to demote a node.
@@ -175,16 +175,7 @@ fn agent_that_no_configuration_selects_leaves_the_ranking_on() -> Result<()> {
         let mut site = Site::start(&lab).await?;
         let others = json!({"key": "kubernetes.io/hostname", "operator": "NotIn", "values": [lab.node("m")?.name]});
         let patch = json!({"spec": {"nodeSelector": {"matchExpressions": [others]}}});
-        lab.kubectl([
-            "patch",
-            "lbnodeagent/default",
-            "-n",
-            "purelb",
-            "--type=merge",
-            "-p",
-            &patch.to_string(),
-        ])
-        .await?;
+        merge_patch(&lab, "lbna/default", &patch.to_string()).await?;
         site.restart_agent("m").await?;
         check_holders_stay(&lab, VIP, &["w11"], 2)
             .await
