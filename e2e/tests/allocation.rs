@@ -423,18 +423,28 @@ async fn wait_for_usage(lab: &Lab, expected: &str) -> Result<()> {
 fn restart_never_duplicates_or_leaks_addresses() -> Result<()> {
     Lab::with_allocator(&groups_yaml(), async |lab, allocator| {
         let services = ServiceClient::new(lab, "default", SHORT_TIMEOUT);
-        let mut allocator = allocator;
+        let has_address = |service: &Service| {
+            ensure!(!service::ingress(service).is_empty(), "it has none");
+            Ok(())
+        };
+
+        allocator.kill().await?;
+        let mut assigned = Vec::new();
         for round in 0..4 {
             for n in 0..5 {
                 services.apply(&format!("s{round}-{n}"), &[], json!({})).await?;
             }
-            // Kill the allocator in the middle of its work.
-            allocator.kill().await?;
             if round > 0 {
                 services.delete(&format!("s{}-0", round - 1)).await?;
             }
-            allocator = lab.start_allocator().await?;
+
+            // Kill the allocator as soon as it has begun to write. Without the wait, it would still be starting.
+            let allocator = lab.start_allocator().await?;
+            let name = format!("s{round}-1");
+            assigned.push(services.wait_for(&name, "has an address", has_address).await?);
+            allocator.kill().await?;
         }
+        let _allocator = lab.start_allocator().await?;
 
         let allocated = wait_until("every Service has an address", SHORT_TIMEOUT, async || {
             let items = services.api.list(&ListParams::default()).await?.items;
@@ -462,6 +472,13 @@ fn restart_never_duplicates_or_leaks_addresses() -> Result<()> {
                 let other = holders.insert(ip, service.name_any());
                 ensure!(other.is_none(), "{ip} is on {} and {other:?}", service.name_any());
             }
+        }
+        for service in &assigned {
+            let name = service.name_any();
+            let is_kept = service::ingress(service)
+                .iter()
+                .all(|ip| holders.get(ip) == Some(&name));
+            ensure!(is_kept, "a restart changed the address of {name}: {holders:?}");
         }
 
         wait_for_usage(lab, "17 13").await?;
