@@ -69,7 +69,8 @@ export KUBERNETES ?= newest
 endif
 
 # Number of labs that run at a time. A lab is an end-to-end test with its own cluster. Four labs keep two cores busy.
-THREADS ?= 4
+# `make test` and `make smoke` run two, because four labs with debug builds can starve an API server for seconds.
+THREADS ?= $(if $(filter quick-labs smoke-labs,$(MAKECMDGOALS)),2,4)
 # Makes `make e2e` run only some of the labs. For example, 2/3 is the second of three shards. The default is all labs.
 SHARD ?=
 
