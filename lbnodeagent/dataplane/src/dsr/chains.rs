@@ -7,12 +7,10 @@ use linux::netfilter::uapi::{
 };
 use strum::{AsRefStr, EnumIter};
 
-/// A chain of the table. `nft list` shows its name in kebab case, such as `serve-locally`. The kernel rejects any path
-/// through more than 16 chains.
+/// A chain of the table. `nft list` shows its name in kebab case, such as `serve-locally`.
 ///
-/// Chains pass a value to each other in the packet's priority field. If a chain reads that field, its comment ends with
-/// what the field holds on entry. This is usually a peer's number or the *backend ID*, which identifies the nodes that
-/// serve the port.
+/// Chains pass a value to each other in the packet's priority field. `Chain::priority_on_entry` declares which. The
+/// tests in `nft/control_flow.rs` check every jump against it, and limit the number of chains on a path.
 #[derive(Clone, Copy, Debug, EnumIter, AsRefStr)]
 #[strum(serialize_all = "kebab-case")]
 pub(super) enum Chain {
@@ -53,52 +51,46 @@ pub(super) enum Chain {
     Output,
 
     // Packets from clients
-    /// Dispatches a packet according to its flow's state. The priority field holds the backend ID.
+    /// Dispatches a packet according to its flow's state.
     Classify,
-    /// Dispatches a UDP packet according to its flow's state. The priority field holds the backend ID.
+    /// Dispatches a UDP packet according to its flow's state.
     ClassifyDatagram,
     /// Accepts a packet that belongs to a connection in this node's conntrack table.
     AcceptTracked,
-    /// Counts the completed handshake of a connection that this node served instead of forwarding it. The priority
-    /// field holds the reason for serving it locally.
+    /// Counts the completed handshake of a connection that this node served instead of forwarding it.
     CompleteLocalHandshake,
 
     // New flows
-    /// Dispatches a new flow according to the port's DSR mode. The priority field holds the backend ID.
+    /// Dispatches a new flow according to the port's DSR mode.
     BeginFlow,
     /// Forwards a new flow if the path to its peer is known to work. Also tests unproven paths, by forwarding one trial
-    /// connection or a burst, and a random sample of the rest. The priority field holds the backend ID.
+    /// connection or a burst, and a random sample of the rest.
     ForwardByEvidence,
-    /// Ends a burst once it has reached its maximum size, and returns to the calling chain. The priority field holds
-    /// the peer's number.
+    /// Ends a burst once it has reached its maximum size, and returns to the calling chain.
     MeterBurst,
-    /// Forwards a new flow without checking that DSR works on the path to its peer. The priority field holds the
-    /// backend ID.
+    /// Forwards a new flow without checking that DSR works on the path to its peer.
     ForwardAlways,
-    /// Forwards a new flow that this node cannot serve. The priority field holds the backend ID.
+    /// Forwards a new flow that this node cannot serve.
     ForwardRemoteOnly,
     /// Lets kube-proxy choose among all Pods.
     ServeByAnyPod,
     /// Chooses a new flow's peer, and stores it in the priority field. With session affinity, a known client keeps its
-    /// peer. Otherwise the packet's hash slot decides. On entry, the field holds the backend ID.
+    /// peer. Otherwise the packet's hash slot decides.
     ChoosePeer,
     /// Implements session affinity: keeps the client's previous node if that node is alive, and otherwise chooses a new
-    /// one by hash. The priority field holds the peer's number.
+    /// one by hash.
     KeepStickyPeer,
-    /// Hashes the packet to a slot, and stores the slot's peer in the priority field (0 for this node). On entry, the
-    /// field holds the backend ID.
+    /// Hashes the packet to a slot, and stores the slot's peer in the priority field (0 for this node).
     LookupSlot,
-    /// Remembers a new flow's peer, and sends the packet to that peer. The priority field holds the peer's number.
+    /// Remembers a new flow's peer, and sends the packet to that peer.
     AssignPeer,
-    /// Records that a forwarded connection is open, which also proves that the path to its peer works. The priority
-    /// field holds the peer's number.
+    /// Records that a forwarded connection is open, which also proves that the path to its peer works.
     CompleteHandshake,
 
     // Repeated SYNs
-    /// Sends a client's second SYN to the peer that got the first SYN. The priority field holds the peer's number.
+    /// Sends a client's second SYN to the peer that got the first SYN.
     ResendSyn,
-    /// Handles a client's third SYN and any later ones. They are served on this node if the port allows it. The
-    /// priority field holds the peer's number.
+    /// Handles a client's third SYN and any later ones. They are served on this node if the port allows it.
     HandleThirdSyn,
     /// Handles a third or later SYN that this node cannot serve: counts the SYN, and sends it to the same peer as
     /// before.
@@ -111,13 +103,12 @@ pub(super) enum Chain {
     RecordExpectedAck,
     /// Marks the flow as contested, which means that both this node and a peer may have replied to its SYN.
     MarkContested,
-    /// Determines whether the client has accepted this node's SYN-ACK or the peer's. The priority field holds the
-    /// backend ID.
+    /// Determines whether the client has accepted this node's SYN-ACK or the peer's.
     ResolveContest,
     /// Forgets the flow's peer, because the client has accepted this node's SYN-ACK.
     EndContestLocally,
     /// Counts a DSR failure: the peer didn't reply, so this node served the connection. A client that has failed
-    /// recently isn't counted again. The priority field holds the peer's number.
+    /// recently isn't counted again.
     CountRescued,
 
     // Slow Pods
@@ -126,15 +117,14 @@ pub(super) enum Chain {
     /// Records that a Pod has replied to a forwarded SYN, or to a client that a firewall has stopped.
     RecordPodAnswer,
     /// Sends a receipt to the node that forwarded a SYN. The receipt reports that the SYN has arrived, but the Pod
-    /// isn't replying. The priority field holds the backend ID.
+    /// isn't replying.
     SendReceipt,
     /// Handles a peer's report that it has delivered a SYN to a slow Pod. The connection then no longer counts as a DSR
     /// failure.
     AcceptReceipt,
 
     // Firewalls that stop SYNs
-    /// Finds the SYNs that are about to enter this node's firewall, and whose client may fall back to kube-proxy. The
-    /// priority field holds the backend ID.
+    /// Finds the SYNs that are about to enter this node's firewall, and whose client may fall back to kube-proxy.
     WatchSyn,
     /// Records a SYN and its client before the firewall sees them.
     RecordFirewallEntry,
@@ -145,43 +135,35 @@ pub(super) enum Chain {
 
     // Open flows
     /// Forwards a packet that belongs to an open flow. It goes to the flow's remembered peer if there is one, and
-    /// otherwise to the peer chosen by hash or to the VIP's previous owner. The priority field holds the backend ID.
+    /// otherwise to the peer chosen by hash or to the VIP's previous owner.
     ContinueFlow,
-    /// Records the flow's peer in the flow table. If the table is full, counts an overflow instead. The priority field
-    /// holds the peer's number.
+    /// Records the flow's peer in the flow table. If the table is full, counts an overflow instead.
     RememberFlow,
-    /// Moves the flow to the closing state, in which it expires after a few idle seconds. The priority field holds the
-    /// peer's number.
+    /// Moves the flow to the closing state, in which it expires after a few idle seconds.
     CloseFlow,
-    /// Sends the packet to its flow's peer. If that peer is gone, starts querying the other peers for the flow. The
-    /// priority field holds the peer's number.
+    /// Sends the packet to its flow's peer. If that peer is gone, starts querying the other peers for the flow.
     SendToRemembered,
-    /// Forwards a datagram of a remembered UDP flow. The priority field holds the peer's number.
+    /// Forwards a datagram of a remembered UDP flow. If the peer is dead or fails its probes, forgets the flow, and
+    /// returns to the calling chain with the backend ID.
     ContinueSession,
-    /// Forgets a UDP flow whose peer fails its probes. The priority field holds the peer's number.
-    EndUnreachableSession,
     /// Starts a new UDP flow. If the VIP has just moved, first asks the peers whether one of them already serves the
-    /// flow. The priority field holds the backend ID.
+    /// flow.
     BeginSession,
-    /// Hides a peer's reply from conntrack if the reply is only crossing one of this node's bridges. The priority field
-    /// holds the backend ID.
+    /// Hides a peer's reply from conntrack if the reply is only crossing one of this node's bridges.
     SkipBridgedReply,
 
     // Searches, which query one peer after another to find the node that serves a flow
     /// Records that a search for the flow's peer is in progress, and starts querying peers.
     BeginSearch,
-    /// Finds the next peer to query for a flow. The priority field holds the peer that was queried last, or 0 for the
-    /// first query.
+    /// Finds the peer to query after the one in the priority field, which holds 0 for the first query.
     QueryNextPeer,
-    /// Queries the peer if it seems alive, and otherwise decides whether to continue the search. The priority field
-    /// holds the peer's number.
+    /// Queries the peer if it seems alive, and otherwise decides whether to continue the search.
     QueryPeer,
     /// Queries the next peer even though that peer seems dead.
     QueryDeadPeer,
-    /// Sends the packet to the peer as a query. The priority field holds the peer's number.
+    /// Sends the packet to the peer as a query.
     SendQuery,
-    /// Remembers the flow's peer after that peer has confirmed that it tracks the flow. The priority field holds the
-    /// peer's number.
+    /// Remembers the flow's peer after that peer has confirmed that it tracks the flow.
     RememberFoundPeer,
     /// Stops querying peers for a flow because this node has hit a limit on queries. TCP and QUIC packets are dropped,
     /// and other UDP packets start a new flow.
@@ -189,35 +171,31 @@ pub(super) enum Chain {
     /// Handles a packet after no queried peer has recognised its flow. The packet starts a new flow, unless it is from
     /// the middle of a TCP or QUIC connection.
     EndSearch,
-    /// Handles a packet from a connection that no node tracks, by choosing the node that will reject it. The priority
-    /// field holds the backend ID.
+    /// Handles a packet from a connection that no node tracks, by choosing the node that will reject it.
     DeliverUntracked,
 
     // Packets from peers
-    /// Dispatches a peer's packet according to the message type that is encoded in its DSCP field. The priority field
-    /// holds the backend ID.
+    /// Dispatches a peer's packet according to the message type that is encoded in its DSCP field.
     ClassifyFromPeer,
     /// Sends a packet that this node cannot serve back to the peer that forwarded it.
     ReturnToSender,
     /// Handles a packet that a peer has sent back. For an open flow, queries the other peers. For a new flow, chooses a
-    /// node again. The priority field holds the backend ID.
+    /// node again.
     HandleReturned,
     /// Tells the querying peer whether this node tracks the flow.
     AnswerQuery,
-    /// Tells the querying peer that this node tracks the flow, and serves the packet. The priority field holds the
-    /// peer's number.
+    /// Tells the querying peer that this node tracks the flow, and serves the packet.
     ClaimFlow,
     /// Sends an ICMP error to the peer that serves the affected flow. If that peer is unknown, starts offering a copy
     /// to each peer in turn.
     ForwardIcmpError,
     /// Starts offering an ICMP error to each peer in turn, by sending a copy to the first peer. The original is
-    /// delivered locally if this node has the VIP. The priority field holds the peer's number.
+    /// delivered locally if this node has the VIP.
     BeginIcmpRelay,
     /// Handles an ICMP error from a peer. Delivers it locally if this node tracks the flow, and otherwise sends it
     /// back. An error that a peer has sent back is offered to the next peer.
     RelayIcmpError,
-    /// Offers an ICMP error to the next peer, after the previous peer has sent it back. The priority field holds the
-    /// peer's number.
+    /// Offers an ICMP error to the next peer, after the previous peer has sent it back.
     ContinueIcmpRelay,
     /// Separates the local agent's probes from probes that arrive from peers.
     SendProbe,
@@ -230,7 +208,7 @@ pub(super) enum Chain {
     /// Moves a client's frame for a peer, or the reply to it, to the conntrack zone for bridged flows. All other frames
     /// return to the calling chain.
     TrackBridgedFrame,
-    /// The part of [`Self::TrackBridgedFrame`] for a client's frame. The priority field holds the backend ID.
+    /// The part of [`Self::TrackBridgedFrame`] for a client's frame.
     TrackBridgedRequest,
     /// Accepts a packet in the conntrack zone for bridged flows. All other packets return to the calling chain.
     AcceptBridgedFlow,
@@ -257,17 +235,15 @@ pub(super) enum Chain {
     /// the calling chain.
     MeterSearch,
     /// Drops a DSR message if its flow has exceeded the rate limit for messages to this peer. Otherwise returns to the
-    /// calling chain. The priority field holds the peer's number.
+    /// calling chain.
     SpendBudget,
     /// Drops a probe that has exceeded its rate limit. Otherwise returns to the calling chain.
     SpendProbeBudget,
 
     // Final delivery
-    /// Sends the packet to the peer. Returns to the calling chain only if the peer is gone. The priority field holds
-    /// the peer's number.
+    /// Sends the packet to the peer. Returns to the calling chain only if the peer is gone.
     SendToPeer,
-    /// Sends a copy of the packet to the peer, resets the priority field to 0, and returns to the calling chain. On
-    /// entry, the field holds the peer's number.
+    /// Sends a copy of the packet to the peer, resets the priority field to 0, and returns to the calling chain.
     CopyToPeer,
     /// Clears any DSR message from the DSCP field, and serves the packet locally.
     ClearAndServe,
@@ -275,7 +251,73 @@ pub(super) enum Chain {
     ServeLocally,
 }
 
+/// What the packet's priority field holds.
+#[cfg(test)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PriorityContent {
+    /// Anything, so the chain must write the field before it reads it.
+    Unspecified,
+    /// The [ID](super::backend_ids::BackendsId) of the port's backends.
+    BackendId,
+    /// A peer's number, or 0 for this node.
+    Peer,
+    /// A constant that an earlier chain has left for this one. A hook's chain also sees packets without a mark.
+    Mark,
+}
+
 impl Chain {
+    #[cfg(test)]
+    pub(super) const fn priority_on_entry(self) -> PriorityContent {
+        match self {
+            Self::Classify
+            | Self::ClassifyDatagram
+            | Self::BeginFlow
+            | Self::ForwardByEvidence
+            | Self::ForwardAlways
+            | Self::ForwardRemoteOnly
+            | Self::ChoosePeer
+            | Self::LookupSlot
+            | Self::ResolveContest
+            | Self::SendReceipt
+            | Self::WatchSyn
+            | Self::ContinueFlow
+            | Self::BeginSession
+            | Self::SkipBridgedReply
+            | Self::ClassifyFromPeer
+            | Self::HandleReturned
+            | Self::TrackBridgedRequest => PriorityContent::BackendId,
+            Self::MeterBurst
+            | Self::KeepStickyPeer
+            | Self::AssignPeer
+            | Self::CompleteHandshake
+            | Self::ResendSyn
+            | Self::HandleThirdSyn
+            | Self::CountRescued
+            | Self::RememberFlow
+            | Self::CloseFlow
+            | Self::SendToRemembered
+            | Self::ContinueSession
+            | Self::QueryNextPeer
+            | Self::QueryPeer
+            | Self::SendQuery
+            | Self::RememberFoundPeer
+            | Self::ClaimFlow
+            | Self::BeginIcmpRelay
+            | Self::ContinueIcmpRelay
+            | Self::SpendBudget
+            | Self::SendToPeer
+            | Self::CopyToPeer => PriorityContent::Peer,
+            Self::AfterMangle
+            | Self::DnatToLocalPod
+            | Self::ReturnUntranslated
+            | Self::BeforeIpvs
+            | Self::AfterIpvs
+            | Self::Postrouting
+            | Self::CompleteLocalHandshake => PriorityContent::Mark,
+            _ => PriorityContent::Unspecified,
+        }
+    }
+
     /// The hook of a base chain. `None` for a chain that is only entered from other chains.
     pub(super) const fn hook(self) -> Option<ChainHook> {
         Some(match self {

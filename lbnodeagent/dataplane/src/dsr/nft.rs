@@ -2,6 +2,10 @@
 //! `rules` defines its rules.
 
 #[cfg(test)]
+mod control_flow;
+#[cfg(test)]
+mod example_tables;
+#[cfg(test)]
 mod golden;
 #[cfg(test)]
 mod listing;

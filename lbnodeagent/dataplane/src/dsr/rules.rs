@@ -31,9 +31,9 @@
 //! the connection, it sends the packet back, and the receiver starts a *search*: it queries its peers one at a time,
 //! and remembers the peer that tracks the connection. If no peer does, kube-proxy rejects the packet.
 //!
-//! The rules use the packet's priority field as a variable. It first holds the ID of the port's backends, and later a
-//! peer's number. The field is needed because `nft` cannot list a rule that uses one lookup's result as the key for
-//! another lookup.
+//! The rules use the packet's priority field as a variable. It holds the ID of the port's backends, a peer's number or a
+//! mark, as each [`Chain`] declares. The field is needed because `nft` cannot list a rule that uses one lookup's result
+//! as the key for another lookup.
 //!
 //! [`ttl`] explains why no packet loops forever, and [`budget`] limits how often a packet can be copied.
 
@@ -49,6 +49,8 @@ mod from_peers;
 mod icmp_errors;
 mod lease;
 mod messages;
+#[cfg(test)]
+mod names;
 mod new_flows;
 mod open_flows;
 mod packet;

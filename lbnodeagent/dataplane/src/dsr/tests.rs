@@ -55,7 +55,7 @@ fn member(name: &str, number: u8, subnets: &[&str]) -> Member {
 }
 
 fn on_link_member() -> Member {
-    member("beside", 2, &["10.0.0.2/24", "2001:db8::2/64", "192.168.0.2/24"])
+    member("on-link", 2, &["10.0.0.2/24", "2001:db8::2/64", "192.168.0.2/24"])
 }
 
 fn with_meta(mut member: Member, change: impl FnOnce(&mut NodeMeta)) -> Member {
@@ -97,7 +97,7 @@ fn http_ports() -> Vec<PortWithBackends<'static>> {
 /// A [`DsrPlanner`] in virtual time.
 #[derive(Default)]
 struct PlannerFixture {
-    forwarder: DsrPlanner,
+    planner: DsrPlanner,
     now: Uptime,
 }
 
@@ -127,30 +127,30 @@ impl PlannerFixture {
             links: [2, 3].into(),
         };
         let by_name = members.into_iter().map(|member| (member.name.clone(), member));
-        self.forwarder.peers.update(self.now, local, &by_name.collect());
+        self.planner.peers.update(self.now, local, &by_name.collect());
     }
 
     fn update_vip(&mut self, vip: &str, placement: Placement, ports: &[PortWithBackends<'_>]) {
         let scope = ReconcileScope::Vips([ip(vip)].into());
         let placements = [(ip(vip), placement)].into();
-        self.forwarder
+        self.planner
             .update_vips(self.now, &scope, &placements, |_, _| ports.to_vec());
     }
 
     fn apply_next_update(&mut self) -> Option<TableUpdate> {
-        let is_first = self.forwarder.last_applied.is_none();
+        let is_first = self.planner.last_applied.is_none();
         let mode = if is_first {
             WriteMode::Replace
         } else {
             WriteMode::Update
         };
-        self.forwarder.next_update(self.now, mode)
+        self.planner.next_update(self.now, mode)
     }
 
     /// Returns the name of each peer in the kernel's table, and whether that peer is queried about unknown flows.
     fn written_peers(&mut self) -> Vec<(String, bool)> {
         self.apply_next_update();
-        let last_applied = self.forwarder.last_applied.as_ref().unwrap();
+        let last_applied = self.planner.last_applied.as_ref().unwrap();
         let is_queried = |peer: &DsrPeer| last_applied.paths.search_order.contains(&peer.number);
         last_applied
             .nodes
@@ -163,20 +163,20 @@ impl PlannerFixture {
     /// Advances the time by a second, runs a DSR check, and returns the probes that the check sends.
     fn run_check(&mut self, result: Result<(), ProbeFault>, counters: &[(FlowCounter, u64)]) -> Vec<HopProbe> {
         self.now += SECOND;
-        let probes = self.forwarder.begin_check(self.now, true);
+        let probes = self.planner.begin_check(self.now, true);
         let check = DsrCheckResult {
             counters: [(Family::V4, counters.iter().copied().collect())].into(),
             probes: probes.iter().map(|probe| (*probe, result)).collect(),
             ..DsrCheckResult::default()
         };
-        self.forwarder.finish_check(self.now, &check);
+        self.planner.finish_check(self.now, &check);
         probes
     }
 
     /// Moves a local VIP from the peer to this node.
     fn take_over_vip(&mut self, ports: &[PortWithBackends<'_>]) -> ForwardedVip {
         self.update_vip(LOCAL_VIP, Placement::Local(routed_placement()), ports);
-        self.forwarder.record_takeover(self.now, ip(LOCAL_VIP), Some("beside"));
+        self.planner.record_takeover(self.now, ip(LOCAL_VIP), Some("on-link"));
         self.next_vip_update(LOCAL_VIP).unwrap()
     }
 
@@ -189,10 +189,10 @@ impl PlannerFixture {
 #[test]
 fn changed_bridge_updates_neither_peers_nor_vips() {
     let mut fixture = PlannerFixture::new();
-    fixture.forwarder.bridges.macs.insert([2; 6]);
+    fixture.planner.bridges.macs.insert([2; 6]);
 
     let update = fixture.apply_next_update().unwrap();
-    assert!(update.have_bridges_changed && update.bridges == fixture.forwarder.bridges);
+    assert!(update.have_bridges_changed && update.bridges == fixture.planner.bridges);
     assert!(!update.have_peers_changed && !update.replaces_backends && update.added.is_empty());
     assert_eq!(fixture.apply_next_update(), None);
 }
@@ -213,17 +213,17 @@ fn peers_have_address_on_each_shared_link() {
 
     assert_eq!(
         fixture.written_peers(),
-        [("beside".into(), true), ("without-table".into(), false)]
+        [("on-link".into(), true), ("without-table".into(), false)]
     );
 
-    let peer = fixture.forwarder.peers.get("beside").unwrap();
+    let peer = fixture.planner.peers.get("on-link").unwrap();
     assert_eq!(
         peer.link_addresses(Family::V4).collect::<Vec<_>>(),
         [(2, ip("10.0.0.2")), (3, ip("192.168.0.2"))]
     );
     assert_eq!(
         peer.number,
-        PlannerFixture::new().forwarder.peers.get("beside").unwrap().number
+        PlannerFixture::new().planner.peers.get("on-link").unwrap().number
     );
 }
 
@@ -249,7 +249,7 @@ fn peer_survives_restart_until_absence_timeout() {
         ("nor when it starts again", restarted(true, 2), false),
     ] {
         fixture.set_members(member);
-        assert_eq!(fixture.written_peers(), [("beside".into(), is_queried)], "{name}");
+        assert_eq!(fixture.written_peers(), [("on-link".into(), is_queried)], "{name}");
     }
 
     fixture.set_members([]);
@@ -276,17 +276,17 @@ fn large_segment_has_limited_peers() {
             .count(),
         MAX_PEERS
     );
-    assert!(!fixture.forwarder.has_room());
+    assert!(!fixture.planner.has_room());
 }
 
 #[test]
 fn failover_marks_the_dead_peer_before_it_rewrites_the_slots() {
     let mut fixture = PlannerFixture::new();
     fixture
-        .forwarder
+        .planner
         .peers
         .mark_dead(fixture.now, timeouts(DEAD_TIMEOUT), |_| true);
-    fixture.forwarder.defer_slot_rewrite();
+    fixture.planner.defer_slot_rewrite();
 
     let first = fixture.apply_next_update().unwrap();
     assert!(first.have_peers_changed && first.nodes.peers[0].seems_dead);
@@ -300,12 +300,12 @@ fn dead_peer_is_queried_last_and_then_removed() {
     let mut fixture = PlannerFixture::new();
     let members = [on_link_member(), member("other", 3, &["10.0.0.3/24"])];
     fixture.set_members(members.clone());
-    let number = |name| fixture.forwarder.peers.get(name).unwrap().number;
-    let (beside, other) = (number("beside"), number("other"));
+    let number = |name| fixture.planner.peers.get(name).unwrap().number;
+    let (on_link, other) = (number("on-link"), number("other"));
     let mut search_order_after = |after: Duration, dead: &str| {
         fixture.now += after;
         fixture
-            .forwarder
+            .planner
             .peers
             .mark_dead(fixture.now, timeouts(DEAD_TIMEOUT), |name| name == dead);
         // Gossip hasn't noticed the failure yet, so the peer is still a member.
@@ -313,16 +313,16 @@ fn dead_peer_is_queried_last_and_then_removed() {
         fixture.apply_next_update().map(|update| update.paths.search_order)
     };
 
-    assert_eq!(search_order_after(SECOND, "beside"), Some(vec![other, beside]));
-    assert_eq!(search_order_after(SECOND, "beside"), None);
+    assert_eq!(search_order_after(SECOND, "on-link"), Some(vec![other, on_link]));
+    assert_eq!(search_order_after(SECOND, "on-link"), None);
     assert_eq!(
         search_order_after(SECOND, ""),
-        Some(vec![beside, other]),
+        Some(vec![on_link, other]),
         "the alarm was false"
     );
-    search_order_after(SECOND, "beside");
-    assert_eq!(search_order_after(DEAD_TIMEOUT, "beside"), Some(vec![other]));
-    assert_eq!(search_order_after(SECOND, ""), Some(vec![beside, other]));
+    search_order_after(SECOND, "on-link");
+    assert_eq!(search_order_after(DEAD_TIMEOUT, "on-link"), Some(vec![other]));
+    assert_eq!(search_order_after(SECOND, ""), Some(vec![on_link, other]));
 }
 
 /// Returns how long open connections wait for a silent peer, in seconds, as (ports without DSR, ports with DSR).
@@ -331,13 +331,13 @@ fn waits_for_silent_peer(reset_after: Option<u16>, is_leaving: bool) -> (u64, u6
     let mut fixture = PlannerFixture::new();
     fixture.set_members([with_meta(on_link_member(), |meta| meta.is_leaving = is_leaving)]);
     fixture.set_members([]);
-    let peers = &mut fixture.forwarder.peers;
+    let peers = &mut fixture.planner.peers;
     let timeouts = DeadPeerTimeouts::from_setting(reset_after);
 
     let (mut now, mut late_until) = (Uptime::ZERO, Uptime::ZERO);
     loop {
         peers.mark_dead(now, timeouts, |_| true);
-        let Some(peer) = peers.get("beside") else {
+        let Some(peer) = peers.get("on-link") else {
             return (late_until.since_start().as_secs(), now.since_start().as_secs());
         };
         now = peers.next_dead_timeout(now, timeouts).unwrap();
@@ -380,7 +380,7 @@ fn update_has_only_changed_vips() {
     let mut fixture = PlannerFixture::new();
     fixture.update_vip(
         LOCAL_VIP,
-        Placement::OtherNode("beside".into()),
+        Placement::OtherNode("on-link".into()),
         &ports
             .each_ref()
             .map(|port| served_port(port, backends_on_nodes([1, 2]))),
@@ -445,7 +445,7 @@ fn ports_and_local_pods_are_limited() {
         (local_pod_counts().max(), local_pod_counts().sum()),
         (Some(MAX_LOCAL_TARGETS_PER_VIP), MAX_LOCAL_TARGETS)
     );
-    assert!(!fixture.forwarder.has_room());
+    assert!(!fixture.planner.has_room());
 }
 
 #[test]
@@ -461,7 +461,7 @@ fn too_many_local_pods_are_reported_while_it_lasts() {
 
         let vips = fixture.apply_next_update().unwrap().added;
         assert_eq!(vips[&ip(ROUTED_VIP)].ports[0].local_pods.is_empty(), is_reported);
-        assert_eq!(fixture.forwarder.exceeded_limit().is_some(), is_reported);
+        assert_eq!(fixture.planner.exceeded_limit().is_some(), is_reported);
     }
 }
 
@@ -487,7 +487,7 @@ fn ten_thousand_distinct_backends_fit() {
         assert!(slots[&update.added[&ip(&vip)].ports[0].backends] > 0);
     }
 
-    assert!(fixture.forwarder.has_room() && rewrites == 0);
+    assert!(fixture.planner.has_room() && rewrites == 0);
     assert!(slots.values().sum::<usize>() <= MAX_SLOTS);
     let full = slots.values().filter(|slots| **slots == usize::from(FULL_TABLE_SLOTS));
     assert_eq!(full.count(), MAX_FULL_SLOT_TABLES - 1, "beside the first address");
@@ -524,9 +524,9 @@ fn unused_backends_are_pruned() {
         &ports.iter().map(large).collect::<Vec<_>>(),
     );
     fixture.apply_next_update();
-    assert!(!fixture.forwarder.has_room());
+    assert!(!fixture.planner.has_room());
     fixture.update_vip(ROUTED_VIP, Placement::Routed(routed_placement()), &http_ports());
-    assert!(fixture.forwarder.has_room());
+    assert!(fixture.planner.has_room());
 }
 
 #[test]
@@ -535,14 +535,14 @@ fn previous_owner_is_tried_while_reachable() {
         |fixture| fixture.update_vip(LOCAL_VIP, Placement::OtherNode("another".into()), &http_ports()),
         |fixture| {
             for now in [fixture.now, fixture.now + SECOND] {
-                fixture.forwarder.peers.mark_dead(now, timeouts(SECOND), |_| true);
+                fixture.planner.peers.mark_dead(now, timeouts(SECOND), |_| true);
             }
         },
         |fixture| (0..3).for_each(|_| _ = fixture.run_check(Err(ProbeFault::Dropped), &[])),
     ];
     for change in changes {
         let mut fixture = PlannerFixture::new();
-        let number = fixture.forwarder.peers.get("beside").unwrap().number;
+        let number = fixture.planner.peers.get("on-link").unwrap().number;
         assert_eq!(fixture.take_over_vip(&http_ports()).previous_owner, Some(number));
         fixture.update_vip(LOCAL_VIP, Placement::Local(routed_placement()), &http_ports());
         assert_eq!(fixture.apply_next_update(), None);
@@ -589,10 +589,10 @@ fn hop_that_returns_after_takeover_is_not_searched() {
     let returned_links = |fixture: &mut PlannerFixture, members: &[Member]| {
         fixture.set_members(members.iter().cloned());
         fixture.apply_next_update();
-        let returned = &fixture.forwarder.last_applied.as_ref().unwrap().paths.returned;
+        let returned = &fixture.planner.last_applied.as_ref().unwrap().paths.returned;
         returned.iter().map(|hop| hop.link).collect::<Vec<_>>()
     };
-    let one_link = [member("beside", 2, &["10.0.0.2/24", "2001:db8::2/64"])];
+    let one_link = [member("on-link", 2, &["10.0.0.2/24", "2001:db8::2/64"])];
     let both_links = [on_link_member()];
 
     let mut fixture = PlannerFixture::new();
@@ -603,7 +603,7 @@ fn hop_that_returns_after_takeover_is_not_searched() {
 
     // The next VIP that moves here may have flows on the link that has come back, so the peer is queried over that link
     // again.
-    fixture.forwarder.record_takeover(fixture.now, ip(LOCAL_VIP), None);
+    fixture.planner.record_takeover(fixture.now, ip(LOCAL_VIP), None);
     assert!(returned_links(&mut fixture, &both_links).is_empty());
 
     let with_new_node = [on_link_member(), member("other", 3, &["10.0.0.3/24"])];
@@ -642,33 +642,33 @@ fn probes_use_vip_link_and_skip_mode_never() {
 fn failed_probes_of_live_peer_stop_forwarding() {
     let mut fixture = PlannerFixture::new();
     for _ in 0..3 {
-        assert_eq!(fixture.forwarder.failure(), None);
+        assert_eq!(fixture.planner.failure(), None);
         fixture.run_check(Err(ProbeFault::DscpRewritten), &[]);
     }
     assert!(matches!(
-        fixture.forwarder.failure(),
+        fixture.planner.failure(),
         Some(DsrFailure::HopProbe(_, ProbeFault::DscpRewritten))
     ));
-    assert_eq!(fixture.written_peers(), [("beside".into(), false)]);
+    assert_eq!(fixture.written_peers(), [("on-link".into(), false)]);
 
     fixture
-        .forwarder
+        .planner
         .peers
         .mark_dead(fixture.now, timeouts(DEAD_TIMEOUT), |_| true);
-    assert_eq!(fixture.forwarder.failure(), None);
+    assert_eq!(fixture.planner.failure(), None);
 }
 
 #[test]
 fn renewal_and_replacement_have_all_vips() {
     let mut fixture = PlannerFixture::new();
     for mode in [WriteMode::Renew, WriteMode::Replace] {
-        let update = fixture.forwarder.next_update(fixture.now, mode).unwrap();
+        let update = fixture.planner.next_update(fixture.now, mode).unwrap();
         assert!(update.is_full_sync && update.added.contains_key(&ip(ROUTED_VIP)));
         assert_eq!(update.previous_families.is_none(), mode == WriteMode::Replace);
         assert_eq!(fixture.apply_next_update(), None);
     }
 
-    fixture.forwarder.clear();
+    fixture.planner.clear();
     assert!(fixture.apply_next_update().unwrap().families.is_empty());
 }
 
@@ -677,13 +677,13 @@ fn full_flow_table_is_reported_for_a_minute() {
     let mut fixture = PlannerFixture::new();
     fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, 70)]);
     assert!(
-        !fixture.forwarder.is_flow_table_full(),
+        !fixture.planner.is_flow_table_full(),
         "the previous agent has counted these"
     );
 
     for second in 0..=60 {
         fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, 80)]);
-        assert_eq!(fixture.forwarder.is_flow_table_full(), second < 60, "{second}");
+        assert_eq!(fixture.planner.is_flow_table_full(), second < 60, "{second}");
     }
 }
 
@@ -694,7 +694,7 @@ fn occasional_failed_insertions_are_no_full_flow_table() {
         for second in 0..200 {
             fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, second * failures_per_minute / 60)]);
         }
-        assert_eq!(fixture.forwarder.is_flow_table_full(), is_full, "{failures_per_minute}");
+        assert_eq!(fixture.planner.is_flow_table_full(), is_full, "{failures_per_minute}");
     }
 }
 
@@ -731,7 +731,7 @@ fn new_mark_of_kube_proxy_rewrites_its_rules_once() {
             marks: marks.iter().copied().collect(),
             ..DsrCheckResult::default()
         };
-        fixture.forwarder.finish_check(fixture.now, &check);
+        fixture.planner.finish_check(fixture.now, &check);
         let rewritten = fixture.apply_next_update().map(|update| update.new_marks);
         assert_eq!(rewritten, family.map(|family| [family].into()), "{marks:?}");
     }
@@ -749,11 +749,11 @@ impl PlannerFixture {
 
     /// Runs one DSR check per second. In each check, only the first peer fails to reply to its probes.
     fn drop_probes_of_first_peer(&mut self, seconds: u32) {
-        let first = self.forwarder.peers.get("beside").unwrap().number;
+        let first = self.planner.peers.get("on-link").unwrap().number;
         for _ in 0..seconds {
             self.now += SECOND;
             let mut check = DsrCheckResult::default();
-            for probe in self.forwarder.begin_check(self.now, true) {
+            for probe in self.planner.begin_check(self.now, true) {
                 let result = if probe.hop.peer == first {
                     Err(ProbeFault::Dropped)
                 } else {
@@ -761,22 +761,20 @@ impl PlannerFixture {
                 };
                 check.probes.push((probe, result));
             }
-            self.forwarder.finish_check(self.now, &check);
+            self.planner.finish_check(self.now, &check);
         }
     }
 
     fn written_search_order(&mut self) -> Vec<&str> {
         self.apply_next_update();
-        let order = &self.forwarder.last_applied.as_ref().unwrap().paths.search_order;
-        let peers = order
-            .iter()
-            .map(|number| self.forwarder.peer_by_number(*number).unwrap());
+        let order = &self.planner.last_applied.as_ref().unwrap().paths.search_order;
+        let peers = order.iter().map(|number| self.planner.peer_by_number(*number).unwrap());
         peers.map(|peer| peer.node.name.as_str()).collect()
     }
 
     fn set_first_peer_dead(&mut self, is_dead: bool) {
-        let peers = &mut self.forwarder.peers;
-        peers.mark_dead(self.now, timeouts(DEAD_TIMEOUT), |name| is_dead && name == "beside");
+        let peers = &mut self.planner.peers;
+        peers.mark_dead(self.now, timeouts(DEAD_TIMEOUT), |name| is_dead && name == "on-link");
     }
 }
 
@@ -788,20 +786,20 @@ fn second_member() -> Member {
 fn agentless_peer_is_queried_only_while_its_table_answers() {
     let mut fixture = PlannerFixture::with_agentless_peer(on_link_member());
     fixture.drop_probes_of_first_peer(2);
-    assert_eq!(fixture.written_search_order(), ["other", "beside"]);
+    assert_eq!(fixture.written_search_order(), ["other", "on-link"]);
     fixture.drop_probes_of_first_peer(1);
     assert_eq!(fixture.written_search_order(), ["other"]);
     fixture.run_check(Ok(()), &[]);
-    assert_eq!(fixture.written_search_order(), ["other", "beside"]);
+    assert_eq!(fixture.written_search_order(), ["other", "on-link"]);
 
     fixture.drop_probes_of_first_peer(60);
     assert_eq!(fixture.written_search_order(), ["other"]);
-    assert!(!fixture.forwarder.has_recent_failure());
+    assert!(!fixture.planner.has_recent_failure());
 
     fixture.set_members([on_link_member(), second_member()]);
-    assert_eq!(fixture.written_search_order(), ["beside", "other"]);
+    assert_eq!(fixture.written_search_order(), ["on-link", "other"]);
     fixture.run_check(Ok(()), &[]);
-    assert!(!fixture.forwarder.has_recent_failure());
+    assert!(!fixture.planner.has_recent_failure());
 }
 
 #[test]
@@ -810,7 +808,7 @@ fn paused_agentless_peer_is_still_queried() {
     fixture.drop_probes_of_first_peer(3);
     for is_paused in [true, false] {
         fixture.set_first_peer_dead(is_paused);
-        assert_eq!(fixture.written_search_order(), ["other", "beside"]);
+        assert_eq!(fixture.written_search_order(), ["other", "on-link"]);
         fixture.drop_probes_of_first_peer(5);
     }
 }
@@ -819,9 +817,9 @@ fn paused_agentless_peer_is_still_queried() {
 fn member_off_the_subnet_is_queried_unless_it_would_answer_through_a_router() {
     for (subnets, is_queried) in [(&[][..], true), (&["10.0.0.2/25"], true), (&["10.0.0.2/31"], false)] {
         let mut fixture = PlannerFixture::new();
-        fixture.set_members([member("beside", 2, subnets)]);
+        fixture.set_members([member("on-link", 2, subnets)]);
         fixture.drop_probes_of_first_peer(10);
-        assert_eq!(fixture.written_peers(), [("beside".into(), is_queried)], "{subnets:?}");
+        assert_eq!(fixture.written_peers(), [("on-link".into(), is_queried)], "{subnets:?}");
     }
 }
 
@@ -831,7 +829,7 @@ fn peer_behind_the_router_is_neither_kept_nor_adopted() {
     for (subnet, is_kept) in [(Some("10.0.0.1/25"), false), (Some("10.0.0.1/16"), true), (None, true)] {
         let mut fixture = PlannerFixture::default();
         fixture.set_members([far.clone()]);
-        let mut running = fixture.forwarder.peers;
+        let mut running = fixture.planner.peers;
         let previous = running.nodes().peers;
         let local = LocalNode {
             subnets: subnet.iter().map(|net| (net.parse().unwrap(), 2)).collect(),
@@ -861,7 +859,7 @@ fn peer_address_that_becomes_local_is_neither_kept_nor_adopted() {
         for members in [vec![], vec![peer.clone()]] {
             let mut fixture = PlannerFixture::default();
             fixture.set_members([peer.clone()]);
-            let mut running = fixture.forwarder.peers;
+            let mut running = fixture.planner.peers;
             let previous = running.nodes().peers;
 
             let subnets = own.iter().chain(&["2001:db8::1/64"]);

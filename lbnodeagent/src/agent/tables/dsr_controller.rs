@@ -56,7 +56,7 @@ const FALLBACK_WARNING_INTERVAL: Duration = Duration::from_mins(50);
 
 #[derive(Debug, Default)]
 pub(crate) struct DsrController {
-    forwarder: DsrPlanner,
+    planner: DsrPlanner,
     budget_monitor: BudgetMonitor,
     /// The peers from the previous agent's DSR table. The first full sync consumes them.
     previous_peers: Vec<DsrPeer>,
@@ -94,14 +94,14 @@ impl DsrController {
 
     /// Adds the DSR state to the metadata that this node gossips.
     pub(crate) fn complete_meta(&self, ctx: &Context, meta: NodeMeta) -> NodeMeta {
-        let forwarder = &self.forwarder;
+        let planner = &self.planner;
         let has_table = ctx.tables.has_table(OwnedTable::Dsr);
         // With an eBPF kube-proxy replacement, packets never reach the DSR table.
         let sees_packets = has_table && ctx.job_results.has_proxy_rules == Some(true) && !self.is_proxy_replaced;
         NodeMeta {
             has_forwarding_table: has_table,
-            reaches_pods: sees_packets && forwarder.has_room() && !forwarder.has_recent_ct_helper(),
-            has_forwarding_failed: forwarder.has_recent_failure(),
+            reaches_pods: sees_packets && planner.has_room() && !planner.has_recent_ct_helper(),
+            has_forwarding_failed: planner.has_recent_failure(),
             has_tunnel: self.has_tunnel(ctx),
             has_outdated_view: !ctx.interrupted_watches.is_empty(),
             ..meta
@@ -109,12 +109,12 @@ impl DsrController {
     }
 
     fn has_tunnel(&self, ctx: &Context) -> bool {
-        self.forwarder.tunnel.is_enabled() && ctx.tables.has_table(OwnedTable::Tunnel)
+        self.planner.tunnel.is_enabled() && ctx.tables.has_table(OwnedTable::Tunnel)
     }
 
     /// The value of the LBNode status field that corresponds to [`NodeMeta::has_forwarding_failed`].
     pub(crate) fn pod_affinity(&self) -> &'static str {
-        if self.forwarder.has_recent_failure() {
+        if self.planner.has_recent_failure() {
             POD_AFFINITY_REQUIRED
         } else {
             POD_AFFINITY_PREFERRED
@@ -150,17 +150,17 @@ impl DsrController {
         let defaults = [Family::V4, Family::V6].map(|family| kernel.default_interfaces(family));
         local.links.extend(defaults.iter().flatten().map(|link| link.index));
 
-        self.forwarder.bridges = LocalBridges::from_snapshot(kernel, &local.links);
+        self.planner.bridges = LocalBridges::from_snapshot(kernel, &local.links);
         self.link_names.retain(|link, _| kernel.link(*link).is_some());
         let members = &ctx.peer_view.live_members;
         self.update_tunnel(ctx, kernel, &local.links);
-        self.forwarder.peers.update(ctx.now.uptime, local, members);
+        self.planner.peers.update(ctx.now.uptime, local, members);
     }
 
     fn update_tunnel(&mut self, ctx: &Context, kernel: &KernelSnapshot, vip_links: &BTreeSet<u32>) {
         // Cilium's kube-proxy replacement has no DSR, and its Pods' packets would bypass the guard.
         if !ctx.settings.is_tunnel_enabled || (self.has_cilium && self.lacks_kube_proxy(ctx)) {
-            return self.forwarder.tunnel.set_local(None, None);
+            return self.planner.tunnel.set_local(None, None);
         }
 
         let (name, members) = (ctx.node_name(), &ctx.peer_view.live_members);
@@ -171,18 +171,18 @@ impl DsrController {
         uplinks.retain(|index| ![link, carrier].contains(&Some(*index)));
 
         let mac = tunnel_mac(name);
-        let tunnel = &mut self.forwarder.tunnel;
+        let tunnel = &mut self.planner.tunnel;
         tunnel.set_local(Some(LocalEndpoint { mac, address, uplinks }), link);
         tunnel.peers.update(ctx.now.uptime, (name, address), members);
     }
 
     pub(crate) fn record_tunnel_refusal(&mut self, ctx: &Context) {
         let is_refused = ctx.tables.error(OwnedTable::Tunnel).is_some();
-        self.forwarder.set_tunnel_refused(is_refused);
+        self.planner.set_tunnel_refused(is_refused);
     }
 
     pub(crate) fn next_tunnel_change(&mut self, mode: WriteMode) -> Option<TunnelChange> {
-        self.forwarder.next_tunnel_change(mode)
+        self.planner.next_tunnel_change(mode)
     }
 
     /// With the Local traffic policy, a VIP's next hops follow its Pods.
@@ -191,7 +191,7 @@ impl DsrController {
             .iter()
             .filter_map(|key| ctx.cluster.managed_services().get(key));
         for vip in changed.filter(|it| it.is_traffic_local).flat_map(|it| &it.vips) {
-            self.forwarder.record_pod_change(ctx.now.uptime, *vip);
+            self.planner.record_pod_change(ctx.now.uptime, *vip);
         }
     }
 
@@ -199,9 +199,9 @@ impl DsrController {
     /// their kernels still serve connections. Returns their names.
     pub(crate) fn adopt_previous_peers(&mut self, ctx: &Context) -> Vec<String> {
         let previous = std::mem::take(&mut self.previous_peers);
-        let mut adopted = self.forwarder.peers.adopt(ctx.now.uptime, &previous, ctx.peers.keys());
+        let mut adopted = self.planner.peers.adopt(ctx.now.uptime, &previous, ctx.peers.keys());
 
-        let (tunnel, family) = (&mut self.forwarder.tunnel, Family::of(ctx.settings.host));
+        let (tunnel, family) = (&mut self.planner.tunnel, Family::of(ctx.settings.host));
         if tunnel.is_enabled() {
             adopted.extend(tunnel.peers.adopt(ctx.now.uptime, &previous, &ctx.peers, family));
         }
@@ -217,7 +217,7 @@ impl DsrController {
             .map(|(name, node)| (name.clone(), node.clone()))
             .collect();
         if demoted.keys().any(|name| !self.demoted.contains_key(name)) {
-            self.forwarder.excuse_failures(ctx.now.uptime);
+            self.planner.excuse_failures(ctx.now.uptime);
         }
         self.demoted = demoted;
 
@@ -225,7 +225,7 @@ impl DsrController {
             let health = self.demoted.get(node).and_then(|node| node.health_at(address));
             health.is_some_and(|health| health.fails(HealthCheck::Link) || health.is_lossy())
         };
-        self.forwarder.peers.mark_dead_hops(|node, link, address| {
+        self.planner.peers.mark_dead_hops(|node, link, address| {
             let target = ProbeTarget {
                 node: node.to_owned(),
                 link,
@@ -248,11 +248,11 @@ impl DsrController {
         if ctx.is_connected() {
             let timeouts = DeadPeerTimeouts::from_setting(ctx.settings.reset_after_seconds);
             let is_dead = |node: &str| is_dead(node) || self.presumed_dead.contains_key(node);
-            self.forwarder.peers.mark_dead(ctx.now.uptime, timeouts, is_dead);
-            if let Some(deadline) = self.forwarder.tunnel.peers.mark_dead(ctx.now.uptime, timeouts, is_dead) {
+            self.planner.peers.mark_dead(ctx.now.uptime, timeouts, is_dead);
+            if let Some(deadline) = self.planner.tunnel.peers.mark_dead(ctx.now.uptime, timeouts, is_dead) {
                 effects.requeue_all(deadline);
             }
-            if let Some(deadline) = self.forwarder.peers.next_dead_timeout(ctx.now.uptime, timeouts) {
+            if let Some(deadline) = self.planner.peers.next_dead_timeout(ctx.now.uptime, timeouts) {
                 effects.requeue_all(deadline);
             }
         }
@@ -266,7 +266,7 @@ impl DsrController {
         for (vip, takeover) in &decision.takeovers {
             let is_previous_alive = matches!(takeover.cause, TakeoverCause::HandedOver | TakeoverCause::Elected);
             let previous_owner = is_previous_alive.then_some(takeover.previous_owner.as_str());
-            self.forwarder.record_takeover(ctx.now.uptime, *vip, previous_owner);
+            self.planner.record_takeover(ctx.now.uptime, *vip, previous_owner);
             if takeover.cause == TakeoverCause::Silent {
                 let until = ctx.now.uptime + PRESUMED_DEAD_PERIOD;
                 self.presumed_dead.insert(takeover.previous_owner.clone(), until);
@@ -275,7 +275,7 @@ impl DsrController {
 
         let has_dead_owner = self.presumed_dead.len() > presumed_dead_before;
         if has_dead_owner {
-            self.forwarder.defer_slot_rewrite();
+            self.planner.defer_slot_rewrite();
         }
         has_dead_owner
     }
@@ -300,7 +300,7 @@ impl DsrController {
     }
 
     pub(crate) fn problems(&self, ctx: &Context) -> Vec<NodeProblem> {
-        let limits = [self.forwarder.exceeded_limit(), self.forwarder.exceeded_tunnel_limit()];
+        let limits = [self.planner.exceeded_limit(), self.planner.exceeded_tunnel_limit()];
         let mut problems = ProblemReason::LimitExceeded.with_messages(limits.into_iter().flatten());
         problems.extend(ProblemReason::Tunnel.with_messages(self.tunnel_faults(ctx)));
         problems
@@ -308,11 +308,11 @@ impl DsrController {
 
     fn tunnel_faults(&self, ctx: &Context) -> Vec<String> {
         match ctx.tables.error(OwnedTable::Tunnel) {
-            _ if !self.forwarder.tunnel.is_enabled() => Vec::new(),
+            _ if !self.planner.tunnel.is_enabled() => Vec::new(),
             Some(error) => vec![format!(
                 "the kernel refuses the tunnel, so connections break when routers move them between racks: {error}"
             )],
-            None => self.forwarder.tunnel_faults(),
+            None => self.planner.tunnel_faults(),
         }
     }
 
@@ -323,7 +323,7 @@ impl DsrController {
     fn update_vips(&mut self, ctx: &Context, scope: &ReconcileScope, placements: &BTreeMap<IpAddr, Placement>) {
         let mut finder = PortBackendFinder {
             ctx,
-            is_auto_mode_active: !self.lacks_kube_proxy(ctx) && self.forwarder.failure().is_none(),
+            is_auto_mode_active: !self.lacks_kube_proxy(ctx) && self.planner.failure().is_none(),
             unnumbered_subnets: &self.unnumbered_subnets,
             demoted: &self.demoted,
             netmasks: &self.netmasks,
@@ -335,12 +335,12 @@ impl DsrController {
         };
         let find_ports = |peers: &PeerList, vip| finder.served_ports(peers, vip);
         let now = ctx.now.uptime;
-        self.forwarder.update_vips(now, scope, placements, find_ports);
+        self.planner.update_vips(now, scope, placements, find_ports);
     }
 
     /// Removes all VIPs from the planner. Call this when this node stops serving them.
     pub(crate) fn clear(&mut self) {
-        self.forwarder.clear();
+        self.planner.clear();
     }
 
     /// Returns the next update for the DSR table, if one is needed.
@@ -349,9 +349,9 @@ impl DsrController {
             if now.since_start() < REMOVAL_DELAY {
                 return None;
             }
-            self.forwarder.clear();
+            self.planner.clear();
         }
-        self.forwarder.next_update(now, mode)
+        self.planner.next_update(now, mode)
     }
 
     /// Schedules a full sync for the next time that something must be removed. That is either the DSR table, if DSR is
@@ -360,7 +360,7 @@ impl DsrController {
         if !ctx.settings.is_dsr_enabled && ctx.now.uptime.since_start() < REMOVAL_DELAY {
             effects.requeue_all(Uptime::ZERO + REMOVAL_DELAY);
         }
-        let peer_removal = self.forwarder.peers.next_removal();
+        let peer_removal = self.planner.peers.next_removal();
         if let Some(deadline) = peer_removal.filter(|_| ctx.tables.has_table(OwnedTable::Dsr)) {
             effects.requeue_all(deadline);
         }
@@ -370,7 +370,7 @@ impl DsrController {
     /// it would deliver them to Pods. There are also none while a peer may be paused, because it would drop them.
     pub(crate) fn begin_check(&mut self, ctx: &Context, delay: &TakeoverDelay) -> Vec<HopProbe> {
         let may_probe = !self.lacks_kube_proxy(ctx) && !delay.is_waiting_for_peer();
-        self.forwarder.begin_check(ctx.now.uptime, may_probe)
+        self.planner.begin_check(ctx.now.uptime, may_probe)
     }
 
     /// Records the result of a DSR table check. Returns whether the node's firewall has dropped connections since the
@@ -384,10 +384,10 @@ impl DsrController {
     ) -> bool {
         self.update_fallback_ports(ctx, check, effects);
         if delay.is_waiting_for_peer() {
-            self.forwarder.excuse_failures(ctx.now.uptime);
+            self.planner.excuse_failures(ctx.now.uptime);
         }
 
-        let counts = self.forwarder.finish_check(ctx.now.uptime, check);
+        let counts = self.planner.finish_check(ctx.now.uptime, check);
         for (counter, packets) in counts.iter() {
             ctx.metrics.record_flow_segments(counter.into(), packets);
         }
@@ -464,7 +464,7 @@ impl DsrController {
         ctx.metrics.forwarding.set(status.active.into());
         ctx.metrics
             .flow_table_full
-            .set(self.forwarder.is_flow_table_full().into());
+            .set(self.planner.is_flow_table_full().into());
         if self.reported.as_ref() == Some(&status) {
             return;
         }
@@ -490,11 +490,11 @@ impl DsrController {
     fn subnet_status(&self, ctx: &Context) -> DsrStatus {
         use DsrReason as Reason;
 
-        let forwarder = &self.forwarder;
-        let [is_auto, is_forced] = [DsrMode::Auto, DsrMode::Always].map(|mode| forwarder.has_mode(mode));
+        let planner = &self.planner;
+        let [is_auto, is_forced] = [DsrMode::Auto, DsrMode::Always].map(|mode| planner.has_mode(mode));
         let (reason, message): (_, Cow<'_, str>) = if !ctx.settings.is_dsr_enabled {
             (Reason::Disabled, QUERIES_OFF_MESSAGE.into())
-        } else if !is_auto && !is_forced && forwarder.has_mode(DsrMode::Never) {
+        } else if !is_auto && !is_forced && planner.has_mode(DsrMode::Never) {
             match self.unnumbered_subnets.first() {
                 Some(subnet) => (Reason::Idle, format!("the node has no address in {subnet}").into()),
                 None => (Reason::Disabled, ALL_GROUPS_OFF_MESSAGE.into()),
@@ -508,18 +508,18 @@ impl DsrController {
             (Reason::NoKubeProxy, CILIUM_MESSAGE.into())
         } else if self.lacks_kube_proxy(ctx) {
             (Reason::NoKubeProxy, NO_KUBE_PROXY_MESSAGE.into())
-        } else if forwarder.peers.iter().len() == 0 {
+        } else if planner.peers.iter().len() == 0 {
             (
                 Reason::Idle,
                 "no other agent in this node's subnets is reachable".into(),
             )
-        } else if let Some(failure) = forwarder.failure().filter(|_| is_auto) {
+        } else if let Some(failure) = planner.failure().filter(|_| is_auto) {
             self.describe_failure(failure)
-        } else if !ctx.tables.has_table(OwnedTable::Dsr) || !(is_forced || forwarder.has_verified_hop()) {
+        } else if !ctx.tables.has_table(OwnedTable::Dsr) || !(is_forced || planner.has_verified_hop()) {
             (Reason::Idle, "no other node has answered a probe yet".into())
-        } else if !forwarder.has_room() {
+        } else if !planner.has_room() {
             (Reason::TableFull, TABLE_FULL_MESSAGE.into())
-        } else if forwarder.is_flow_table_full() {
+        } else if planner.is_flow_table_full() {
             return DsrStatus::flow_table_full();
         } else {
             return DsrStatus::active();
@@ -535,7 +535,7 @@ impl DsrController {
         let DsrFailure::HopProbe(HopProbe { hop, target }, fault) = failure else {
             return (DsrReason::ConnectionsFail, CONNECTIONS_FAIL_MESSAGE.into());
         };
-        let peer = self.forwarder.peer_by_number(hop.peer);
+        let peer = self.planner.peer_by_number(hop.peer);
         let peer = peer.map_or("?", |peer| &peer.node.name);
         let link = self.link_names.get(&hop.link).map_or("?", String::as_str);
 

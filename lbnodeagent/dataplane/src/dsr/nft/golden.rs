@@ -1,76 +1,86 @@
 //! Compares the rules with their listings in `lbnodeagent/dataplane/golden`, so that a review shows each change of a rule.
 
+use std::fmt::Write as _;
 use std::path::Path;
-use std::sync::Arc;
 
+use super::control_flow::{find_chain, longest_path};
+use super::example_tables::list_variants;
 use super::listing::TableListing;
 use super::*;
-use crate::dsr::backend_ids::BackendsId;
-use crate::dsr::peers::DsrNodes;
-use crate::dsr::tunnel::TunnelPaths;
+use crate::dsr::chains::PriorityContent;
 
-const MASQUERADE_MARK: u32 = 0x4000;
+/// The most rules that may be listed with byte ranges or hexadecimal constants.
+const MAX_RAW_RULES: usize = 20;
 
-/// Has something for each rule that depends on the cluster: a peer on two links, ports with and without session
-/// affinity, and local Pods.
-fn example_update(family: Family) -> TableUpdate {
-    let addresses = [
-        (2, "192.0.2.7"),
-        (2, "2001:db8:2::7"),
-        (3, "198.51.100.7"),
-        (3, "2001:db8:3::7"),
-    ];
-    let addresses = addresses.map(|(link, ip)| (link, ip.parse().unwrap()));
-    let peer = DsrPeer {
-        number: 7,
-        addresses: addresses.map(|(link, ip)| ((link, Family::of(ip)), ip)).into(),
-        ..DsrPeer::default()
-    };
-    let slots = u32::from(slots::FULL_TABLE_SLOTS);
-    TableUpdate {
-        families: [family].into(),
-        nodes: Arc::new(DsrNodes {
-            peers: vec![peer],
-            ..DsrNodes::default()
-        }),
-        shapes: [slots, slots | BackendsId::STICKY_FLAG].into(),
-        local_pod_counts: [2].into(),
-        ..TableUpdate::default()
+/// Lists everything that `base` lacks, or that differs from it.
+fn list_changes(table: &TableListing, base: &TableListing) -> String {
+    let mut text = String::new();
+    for line in table
+        .declarations
+        .iter()
+        .filter(|line| !base.declarations.contains(line))
+    {
+        writeln!(text, "{line}").unwrap();
     }
+    for chain in table.chains.iter().filter(|chain| !base.chains.contains(chain)) {
+        let parameter = match find_chain(&chain.name).priority_on_entry() {
+            PriorityContent::Unspecified => String::new(),
+            content => format!("({content:?})"),
+        };
+        writeln!(text, "\nchain {}{parameter}{}", chain.name, chain.hook).unwrap();
+        for rule in &chain.rules {
+            writeln!(text, "    {}", rule.text).unwrap();
+        }
+    }
+    text
 }
 
-fn list_table(family: Family, method: CopyMethod, tunnel: Option<TunnelPaths>) -> TableListing {
-    let (mut update, timeout) = (example_update(family), OwnedTable::Dsr.element_timeout());
-    update.paths.tunnel = tunnel;
-    let batch = encode_update(
-        &update,
-        |_| Some(MASQUERADE_MARK),
-        |_| method,
-        timeout,
-        &BTreeSet::new(),
-    );
-    let mut listing = TableListing::default();
-    listing.apply(&batch);
-    listing.apply(&encode_budget(family));
-    listing.apply(&encode_bridged_flows(family));
-    listing
-}
-
-fn list_all_variants(family: Family) -> String {
-    let table = list_table(family, CopyMethod::Dup, None);
-    let mut uninstalled = table.clone();
+/// Replaces the encodings in `text` with their names. Returns the definitions of the names that it has used.
+fn apply_names(text: &mut String, table: &TableListing, family: Family) -> BTreeSet<String> {
     let mut batch = NftBatch::new();
-    ChainWriter::new(OwnedTable::Dsr.in_family(family), &mut batch).write_uninstalled_chain();
-    uninstalled.apply(&batch);
+    let names = ChainWriter::new(OwnedTable::Dsr.in_family(family), &mut batch).write_named_expressions();
+    let encodings = table.list_rules(&batch).into_iter().map(|rule| rule.text);
+    let mut names: Vec<_> = names.into_iter().zip(encodings).collect();
+    // A short key can be part of a longer one.
+    names.sort_by_key(|(_, encoding)| std::cmp::Reverse(encoding.len()));
 
+    let mut definitions = BTreeSet::new();
+    for (name, encoding) in names.into_iter().filter(|(name, encoding)| name != encoding) {
+        for end in [' ', ',', '\n'] {
+            let pattern = format!(" {encoding}{end}");
+            if text.contains(&pattern) {
+                *text = text.replace(&pattern, &format!(" {name}{end}"));
+                definitions.insert(format!("{name:<40} {encoding}\n"));
+            }
+        }
+    }
+    definitions
+}
+
+fn format_listing(family: Family) -> String {
+    let variants = list_variants(family);
+    let (usual, empty) = (&variants[0].1, TableListing::new(family));
+    let mut text = String::new();
+    for (index, (title, table)) in variants.iter().enumerate() {
+        let changes = list_changes(table, if index == 0 { &empty } else { usual });
+        write!(text, "\n# {title}\n{changes}").unwrap();
+    }
+    let definitions = String::from_iter(apply_names(&mut text, usual, family));
+
+    let path = longest_path(usual);
     format!(
-        "# The table purelb-flows. `make ruleset` generates this file, and netfilter/listing.rs explains its syntax.\n\
-         \n{}\n# If the kernel lacks dup, for peer 7 on links 2 and 3\n{}\n# During an uninstall\n{}\
-         \n# With the tunnel between racks\n{}",
-        table.changes_since(&TableListing::default()),
-        list_table(family, CopyMethod::Tee, None).changes_since(&table),
-        uninstalled.changes_since(&table),
-        list_table(family, CopyMethod::Dup, Some(TunnelPaths::default())).changes_since(&table),
+        "# The table purelb-flows. `make ruleset` generates this file, and dsr/nft/listing.rs explains its syntax.\n\
+         # A chain's parentheses show what the priority field holds on entry. The last section defines the names.\n\
+         # Size: {} sets, {} chains and {} rules. The longest path has {} chains:\n# {}\n{text}\n# Names\n{definitions}",
+        usual
+            .declarations
+            .iter()
+            .filter(|line| line.starts_with("set "))
+            .count(),
+        usual.chains.len(),
+        usual.chains.iter().map(|chain| chain.rules.len()).sum::<usize>(),
+        path.len(),
+        path.join(" > "),
     )
 }
 
@@ -78,7 +88,7 @@ fn list_all_variants(family: Family) -> String {
 fn rules_match_golden_files() {
     for (family, name) in [(Family::V4, "dsr-ipv4.txt"), (Family::V6, "dsr-ipv6.txt")] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden").join(name);
-        let actual = list_all_variants(family);
+        let actual = format_listing(family);
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             std::fs::write(&path, &actual).unwrap();
         }
@@ -89,5 +99,15 @@ fn rules_match_golden_files() {
             golden == actual,
             "{name} is out of date: run `make ruleset`, and review the changes. The first is {first_difference:#?}"
         );
+    }
+}
+
+#[test]
+fn listing_has_few_raw_rules() {
+    for family in [Family::V4, Family::V6] {
+        let listing = format_listing(family);
+        let rules = listing.lines().filter(|line| line.starts_with("    "));
+        let raw: Vec<_> = rules.filter(|rule| rule.contains("0x") || rule.contains('[')).collect();
+        assert!(raw.len() <= MAX_RAW_RULES, "add names to rules/names.rs: {raw:#?}");
     }
 }

@@ -19,7 +19,7 @@ use crate::dsr::chains::Chain::*;
 use crate::dsr::sets::{BRIDGED_CLIENTS_SET, PEER_MACS_SET};
 
 /// Far from the zones of Open vSwitch's users, which count from either end of the range.
-const BRIDGED_ZONE: u16 = 0x5050;
+pub(super) const BRIDGED_ZONE: u16 = 0x5050;
 
 impl ChainWriter<'_> {
     pub(in crate::dsr) fn write_bridged_flow_chains(&mut self) {

@@ -5,6 +5,8 @@ use linux::netfilter::uapi::IPPROTO_UDP;
 
 use super::ChainWriter;
 use super::packet::{is_from_internal_link, is_from_peer};
+use super::priority::has_priority_bits;
+use crate::dsr::backend_ids::BackendsId;
 use crate::dsr::chains::Chain::*;
 use crate::dsr::sets::{FLOWS_MAP, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP};
 
@@ -26,6 +28,9 @@ impl ChainWriter<'_> {
         self.write_ttl_checks(Classify);
         rules! { self, Classify;
             is_tcp_without_syn(), go_to(ContinueFlow);
+            // QUIC's header shows whether a datagram is from the middle of a flow. For other UDP protocols, only the
+            // flow table can tell.
+            self.is_quic_short_header(), has_priority_bits(BackendsId::REMOTE_ONLY_FLAG, 0), go_to(ContinueFlow);
             is_protocol(IPPROTO_UDP), go_to(ClassifyDatagram);
             // Only SYNs are left. SYNs from Pods arrive on internal links, and aren't forwarded.
             has_ct_state(CT_INVALID), go_to(ServeLocally);

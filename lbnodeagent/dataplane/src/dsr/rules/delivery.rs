@@ -168,7 +168,7 @@ impl ChainWriter<'_> {
 
     /// Inverts the [`HIDING_BITS`] of the destination IP. A second call restores the address, so the TCP or UDP
     /// checksum needs no update.
-    fn invert_destination(&self) -> NftExpr {
+    pub(super) fn invert_destination(&self) -> NftExpr {
         let offset = if self.table.family == Family::V4 { 16 } else { 24 };
         self.rewrite_header(offset, [0xff; 2], HIDING_BITS)
     }

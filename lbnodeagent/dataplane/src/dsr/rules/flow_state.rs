@@ -56,6 +56,12 @@ impl ChainWriter<'_> {
         lookup_priority(self.load_flow_key(), map)
     }
 
+    /// Like [`Self::lookup_flow`], and restarts the element's timeout.
+    pub(super) fn refresh_flow(&self, map: &str) -> NftExpr {
+        let refresh = sequence([load_priority(VALUE_REG), update_set(map, Some(VALUE_REG))]);
+        sequence([self.lookup_flow(map), refresh])
+    }
+
     pub(super) fn remember_flow(&self, map: &str) -> NftExpr {
         store_priority(self.load_flow_key(), map)
     }

@@ -87,7 +87,7 @@ impl ChainWriter<'_> {
     }
 
     /// Loads the VIP, the protocol and the VIP's port from the quoted packet.
-    fn load_icmp_port_key(&self, to: Register) -> NftExpr {
+    pub(super) fn load_icmp_port_key(&self, to: Register) -> NftExpr {
         let after_vip = to + self.table.address_registers();
         let (protocol, port) = match self.table.family {
             Family::V4 => (17, 28),
@@ -110,7 +110,7 @@ impl ChainWriter<'_> {
     }
 
     /// Loads the flow's key from the quoted packet.
-    fn load_icmp_flow_key(&self) -> NftExpr {
+    pub(super) fn load_icmp_flow_key(&self) -> NftExpr {
         let vip_port = self.load_icmp_port_key(KEY_REG + self.table.address_registers() + 1);
         sequence([self.load_icmp_client(), vip_port])
     }

@@ -23,7 +23,7 @@ pub(super) const MAX_GRO_PACKET_BYTES: u32 = 1 << 16;
 
 /// Messages between the nodes' kernels, carried in a packet's DSCP. The values are code points from pool 2, which is
 /// for local use (RFC 2474 section 6), and differ from each other in only two bits. All releases use these values.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DscpSignal {
     /// No message.
     None = 0,

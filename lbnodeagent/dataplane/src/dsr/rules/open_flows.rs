@@ -7,9 +7,7 @@ use linux::netfilter::expr::*;
 use super::delivery::forward_to_peer;
 use super::flow_state::OPEN_FLOW_MAPS;
 use super::packet::is_from_internal_link;
-use super::priority::{
-    compare_priority, defer_until_filtered, has_backends_flag, has_priority_bits, is_live_peer, load_priority,
-};
+use super::priority::{compare_priority, defer_until_filtered, has_backends_flag, is_live_peer, load_priority};
 use super::{ChainWriter, increment};
 use crate::dsr::backend_ids::BackendsId;
 use crate::dsr::chains::Chain::*;
@@ -25,10 +23,7 @@ impl ChainWriter<'_> {
     pub(super) fn write_open_flow_chains(&mut self) {
         rules! { self, ContinueFlow; is_tcp_fin_or_reset(), self.lookup_flow(FLOWS_MAP), jump(CloseFlow); }
         for map in OPEN_FLOW_MAPS {
-            rules! { self, ContinueFlow;
-                self.lookup_flow(map), load_priority(VALUE_REG), update_set(map, Some(VALUE_REG)),
-                    go_to(SendToRemembered);
-            }
+            rules! { self, ContinueFlow; self.refresh_flow(map), go_to(SendToRemembered); }
         }
         rules! { self, ContinueFlow;
             self.lookup_flow(PENDING_FLOWS_MAP), go_to(CompleteHandshake);
@@ -58,29 +53,28 @@ impl ChainWriter<'_> {
             self.forget_open_flow(), go_to(BeginSearch);
         }
 
-        // QUIC's header shows whether a datagram is from the middle of a flow. For other UDP protocols, only the flow
-        // table can tell.
+        // A QUIC datagram from the middle of a flow gets here only if this node cannot serve its port. Unlike a TCP
+        // segment, an unknown one could open a flow on the peer, whatever its header says.
         rules! { self, ClassifyDatagram;
-            self.is_quic_short_header(), self.lookup_flow(FLOWS_MAP), go_to(ContinueFlow);
-            // Unlike a TCP segment, an unknown datagram could open a flow on the peer, whatever its header says.
-            self.is_quic_short_header(), has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), defer_until_filtered();
-            self.is_quic_short_header(), go_to(ContinueFlow);
-            self.lookup_flow(FLOWS_MAP), go_to(ContinueSession);
+            self.is_quic_short_header(), self.refresh_flow(FLOWS_MAP), go_to(SendToRemembered);
+            self.is_quic_short_header(), defer_until_filtered();
+            self.lookup_flow(FLOWS_MAP), jump(ContinueSession);
             go_to(BeginSession);
         }
 
         // Forget a UDP session if its peer is unreachable, because a client with a fixed source port would keep the
         // session alive forever. The session is kept if the port forces DSR, or if this node cannot serve the port.
-        rules! { self, EndUnreachableSession;
-            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG | BackendsId::REMOTE_ONLY_FLAG, 0),
-                self.forget_flow(FLOWS_MAP), go_to(BeginSession);
-            self.lookup_flow(FLOWS_MAP);
-        }
-
+        let needs_peer = has_backends_flag(BackendsId::FORCED_FLAG | BackendsId::REMOTE_ONLY_FLAG);
+        let forward = sequence([
+            is_live_peer(),
+            self.remember_flow(FLOWS_MAP),
+            increment(FlowCounter::Forwarded),
+            jump(SendToPeer),
+        ]);
         rules! { self, ContinueSession;
-            load_priority(KEY_REG), is_in_set(UNREACHABLE_PEERS_SET), jump(EndUnreachableSession);
-            is_live_peer(), self.remember_flow(FLOWS_MAP), forward_to_peer();
-            self.forget_flow(FLOWS_MAP), self.load_backends(), go_to(BeginSession);
+            load_priority(KEY_REG), is_not_in_set(UNREACHABLE_PEERS_SET), forward.clone();
+            self.load_backends(), needs_peer, self.lookup_flow(FLOWS_MAP), forward;
+            self.forget_flow(FLOWS_MAP), self.load_backends();
         }
 
         rules! { self, BeginSession;

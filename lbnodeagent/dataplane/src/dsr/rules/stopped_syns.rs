@@ -24,7 +24,7 @@ use crate::dsr::chains::Chain::*;
 use crate::dsr::sets::*;
 
 /// A port with a single backend node has one slot, so these bits of its backend ID are 0.
-const SEVERAL_SLOTS_MASK: u32 = BackendsId::SLOT_COUNT_MASK & !1;
+pub(super) const SEVERAL_SLOTS_MASK: u32 = BackendsId::SLOT_COUNT_MASK & !1;
 /// The TTL with which a peer returns a stopped client's packet. It tells the receiver that the cause isn't a missing
 /// Pod, and leaves enough hops to reach any Pod. All releases must agree on it.
 const STOPPED_TTL: u8 = 16;
@@ -50,7 +50,8 @@ impl ChainWriter<'_> {
             is_protocol(IPPROTO_TCP), is_returned, go_to(ServeLocally);
             load_source_mac(), is_in_set(PEER_MACS_SET), go_to(RecordFirewallEntry);
             is_from_internal_link(), go_to(ServeLocally);
-            // This node serves its own share, and often more, with its own Pods. kube-proxy would also use the others.
+            // The SYN comes straight from a client, and this node serves it. Falling back can help only if the port has
+            // several backend nodes, because kube-proxy can then choose a Pod on another node.
             has_backends_flag(SEVERAL_SLOTS_MASK), go_to(RecordFirewallEntry);
             go_to(ServeLocally);
         }
@@ -138,14 +139,14 @@ impl ChainWriter<'_> {
 
     /// Loads the client's IP, the VIP and the port. The protocol is left out, so that QUIC falls back together with
     /// TCP.
-    fn load_client_and_port(&self) -> NftExpr {
+    pub(super) fn load_client_and_port(&self) -> NftExpr {
         let vip = KEY_REG + self.table.address_registers();
         let port = load_destination_port(vip + self.table.address_registers());
         sequence([self.table.load_source(KEY_REG), self.table.load_destination(vip), port])
     }
 
     /// Like [`Self::load_client_and_port`], but from conntrack, so it works after NAT and for replies.
-    fn load_original_client(&self) -> NftExpr {
+    pub(super) fn load_original_client(&self) -> NftExpr {
         let port = self.load_original_vip_and_port(KEY_REG + self.table.address_registers());
         sequence([load_original_source(KEY_REG, self.table.family), port])
     }
@@ -156,7 +157,7 @@ impl ChainWriter<'_> {
     }
 
     /// Loads a key of [`STOPPED_SYNS_SET`] from conntrack, so it works after NAT and for ICMP errors.
-    fn load_original_connection(&self) -> NftExpr {
+    pub(super) fn load_original_connection(&self) -> NftExpr {
         let after_client = KEY_REG + self.table.address_registers();
         sequence([
             load_original_source(KEY_REG, self.table.family),

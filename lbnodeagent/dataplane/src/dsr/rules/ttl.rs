@@ -113,7 +113,7 @@ impl ChainWriter<'_> {
         }
     }
 
-    fn invert_ttl_bits(&self, bits: u8) -> NftExpr {
+    pub(super) fn invert_ttl_bits(&self, bits: u8) -> NftExpr {
         match self.table.family {
             Family::V4 => self.rewrite_header(self.ttl_offset(), [0xff; 2], [bits, 0]),
             Family::V6 => sequence([

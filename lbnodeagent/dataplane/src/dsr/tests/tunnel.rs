@@ -37,8 +37,8 @@ impl PlannerFixture {
             uplinks: [2].into(),
         };
         let members = members.into_iter().map(Member::into_entry).collect();
-        self.forwarder.tunnel.set_local(Some(local), Some(LINK));
-        self.forwarder
+        self.planner.tunnel.set_local(Some(local), Some(LINK));
+        self.planner
             .tunnel
             .peers
             .update(self.now, ("this", ip(NODE_IP)), &members);
@@ -46,7 +46,7 @@ impl PlannerFixture {
 
     fn queried_far_peers(&mut self) -> Vec<String> {
         self.apply_next_update();
-        let paths = &self.forwarder.last_applied.as_ref().unwrap().paths;
+        let paths = &self.planner.last_applied.as_ref().unwrap().paths;
         let tunnel = paths.tunnel.as_ref().unwrap();
         let name_of = |number: &u32| {
             tunnel
@@ -65,14 +65,14 @@ impl PlannerFixture {
         let first = BackendNode::new("far1", true).first_number();
         for _ in 0..health::MAX_MISSED_PROBES {
             self.now += SECOND;
-            let probes = self.forwarder.begin_check(self.now, true).into_iter();
+            let probes = self.planner.begin_check(self.now, true).into_iter();
             let with_result = |probe: HopProbe| (probe, if probe.hop.peer == first { result } else { Ok(()) });
             let check = DsrCheckResult {
                 probes: probes.map(with_result).collect(),
                 filter_probes: [(Family::V4, passes_filter)].into(),
                 ..DsrCheckResult::default()
             };
-            self.forwarder.finish_check(self.now, &check);
+            self.planner.finish_check(self.now, &check);
         }
     }
 
@@ -92,9 +92,9 @@ fn disabled_tunnel_is_only_removed() {
     fixture.set_members([far_member("far1", 1)]);
     assert_eq!(fixture.apply_next_update().and_then(|update| update.paths.tunnel), None);
 
-    let removal = fixture.forwarder.next_tunnel_change(WriteMode::Replace);
+    let removal = fixture.planner.next_tunnel_change(WriteMode::Replace);
     assert!(removal.unwrap().desired.is_none());
-    assert!(fixture.forwarder.next_tunnel_change(WriteMode::Update).is_none());
+    assert!(fixture.planner.next_tunnel_change(WriteMode::Update).is_none());
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn link_follows_members_and_vips() {
     let mut fixture = PlannerFixture::with_racks();
     let next_counts = |fixture: &mut PlannerFixture| {
         fixture.apply_next_update();
-        let desired = fixture.forwarder.next_tunnel_change(WriteMode::Update)?.desired?;
+        let desired = fixture.planner.next_tunnel_change(WriteMode::Update)?.desired?;
         Some((desired.link.remotes.len(), desired.vips.len()))
     };
     assert_eq!(next_counts(&mut fixture), Some((3, 1)));
@@ -130,11 +130,11 @@ fn far_peer_outlasts_its_agent_for_a_while() {
     assert_eq!(fixture.queried_far_peers(), ["far2", "far1"]);
 
     fixture.probe_first_peer(Err(ProbeFault::Dropped), true);
-    assert_eq!(fixture.forwarder.tunnel_faults(), [""; 0], "it may have rebooted");
+    assert_eq!(fixture.planner.tunnel_faults(), [""; 0], "it may have rebooted");
 
     fixture.now += ABSENCE_TIMEOUT;
     fixture.set_rack_members([far_member("far2", 2)]);
-    assert_eq!(fixture.forwarder.tunnel.peers.remotes().len(), 2);
+    assert_eq!(fixture.planner.tunnel.peers.remotes().len(), 2);
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn next_agent_adopts_far_peers_without_an_agent() {
     };
     let nodes = ["far1", "far2"].map(|name| (name.to_owned(), vec![ip("2001:db8:1::1"), ip("10.1.0.1")]));
 
-    let peers = &mut fixture.forwarder.tunnel.peers;
+    let peers = &mut fixture.planner.tunnel.peers;
     assert_eq!(
         peers.adopt(fixture.now, &[previous], &nodes.into(), Family::V4),
         ["far1"]
@@ -159,13 +159,13 @@ fn next_agent_adopts_far_peers_without_an_agent() {
 fn dead_far_peer_is_given_up_and_returns() {
     let mut fixture = PlannerFixture::with_racks();
     let mark_dead = |fixture: &mut PlannerFixture, dead: &str| {
-        let peers = &mut fixture.forwarder.tunnel.peers;
+        let peers = &mut fixture.planner.tunnel.peers;
         peers.mark_dead(fixture.now, timeouts(DEAD_TIMEOUT), |name| name == dead)
     };
     assert_eq!(mark_dead(&mut fixture, "far1"), Some(fixture.now + DEAD_TIMEOUT));
     fixture.probe_first_peer(Err(ProbeFault::Dropped), true);
     assert_eq!(fixture.queried_far_peers(), ["far2", "far1"]);
-    assert_eq!(fixture.forwarder.tunnel_faults(), [""; 0]);
+    assert_eq!(fixture.planner.tunnel_faults(), [""; 0]);
 
     fixture.now += DEAD_TIMEOUT;
     mark_dead(&mut fixture, "far1");
@@ -195,20 +195,20 @@ fn broken_tunnel_is_reported_and_leaves_dsr_on() {
         }
         fixture.probe_first_peer(result, passes_filter);
         assert_eq!(fixture.queried_far_peers(), queried, "{message}");
-        let faults = fixture.forwarder.tunnel_faults();
+        let faults = fixture.planner.tunnel_faults();
         assert!(faults.len() == 1 && faults[0].contains(message), "{faults:?}");
-        assert!(!fixture.forwarder.has_recent_failure() && fixture.forwarder.has_verified_hop());
+        assert!(!fixture.planner.has_recent_failure() && fixture.planner.has_verified_hop());
 
         fixture.probe_first_peer(Ok(()), true);
         assert_eq!(fixture.queried_far_peers(), ["far1", "far2"]);
-        assert_eq!(fixture.forwarder.tunnel_faults(), [""; 0]);
+        assert_eq!(fixture.planner.tunnel_faults(), [""; 0]);
     }
 }
 
 #[test]
 fn refused_link_has_no_peers() {
     let mut fixture = PlannerFixture::with_racks();
-    fixture.forwarder.set_tunnel_refused(true);
+    fixture.planner.set_tunnel_refused(true);
     assert_eq!(fixture.apply_next_update().unwrap().paths.tunnel.unwrap().peers, []);
 }
 
@@ -218,11 +218,11 @@ fn peer_limit_prefers_the_own_subnet() {
     for (count, is_exceeded) in [(127, false), (128, true)] {
         fixture.set_rack_members((1..=count).map(|number| far_member(&format!("a{number}"), number)));
         assert_eq!(fixture.queried_far_peers().len(), MAX_PEERS - 1);
-        assert_eq!(fixture.written_peers(), [("beside".to_owned(), true)]);
-        assert_eq!(fixture.forwarder.exceeded_tunnel_limit().is_some(), is_exceeded);
-        assert!(fixture.forwarder.has_room());
+        assert_eq!(fixture.written_peers(), [("on-link".to_owned(), true)]);
+        assert_eq!(fixture.planner.exceeded_tunnel_limit().is_some(), is_exceeded);
+        assert!(fixture.planner.has_room());
 
-        let remotes = fixture.forwarder.tunnel.peers.remotes();
+        let remotes = fixture.planner.tunnel.peers.remotes();
         let indices: BTreeSet<u16> = remotes.iter().map(|remote| remote.index).collect();
         assert_eq!(indices.len(), usize::from(count) + 1, "every node gets its replies");
     }
@@ -231,7 +231,7 @@ fn peer_limit_prefers_the_own_subnet() {
 #[test]
 fn far_changes_start_udp_searches() {
     let changes: [fn(&mut PlannerFixture); 2] = [
-        |fixture| fixture.forwarder.record_pod_change(fixture.now, ip(ROUTED_VIP)),
+        |fixture| fixture.planner.record_pod_change(fixture.now, ip(ROUTED_VIP)),
         |fixture| {
             let drained = with_meta(far_member("far2", 2), |meta| meta.is_drained = true);
             fixture.set_rack_members([far_member("far1", 1), drained]);
