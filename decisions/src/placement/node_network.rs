@@ -43,6 +43,8 @@ pub struct Uplinks {
     /// The subnets of the node IP's link, if that link has been deleted. They are remembered until another link gets a
     /// node IP, so that their VIPs aren't mistaken for routed VIPs.
     pub deleted_subnets: BTreeSet<IpNet>,
+    /// The node IPs that are on loopback, as in a routed fabric. They say nothing about the uplinks.
+    pub loopback_ips: BTreeSet<IpAddr>,
 }
 
 /// An address range from a ServiceGroup that specifies an interface or a gateway, together with the link that this node

@@ -38,7 +38,8 @@ pub use group_index::{GroupIndex, NodeRanking};
 pub use group_links::GroupLinkSelector;
 use interfaces::LocalSubnets;
 pub use interfaces::{
-    ipv4_uplinks, local_macs, local_subnets, subnets_by_interface, unnumbered_subnets, unused_interfaces,
+    ipv4_uplinks, local_macs, local_subnets, published_addresses, subnets_by_interface, unnumbered_subnets,
+    unused_interfaces,
 };
 use ipnet::IpNet;
 pub use label_digests::LabelDigests;

@@ -115,9 +115,7 @@ impl StatusInput<'_> {
 /// Builds the LBNode status, except for the renewal time, which is set when it is written.
 pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
     let config = input.config.filter(|_| input.network.eligibility.offers_subnets());
-    let interfaces = config.map_or_else(BTreeMap::new, |config| {
-        plan::subnets_by_interface(input.network, config)
-    });
+    let interfaces = config.map_or_else(BTreeMap::new, |config| plan::published_addresses(input.network, config));
     let deprecated = interfaces
         .values()
         .flatten()

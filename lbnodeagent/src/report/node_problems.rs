@@ -76,6 +76,11 @@ fn describe_missing_interface(node: &str, network: &NodeNetwork, config: &NodeCo
         return Some(format!("node {node} has no usable interface for now, because {cause}"));
     }
 
+    // In a routed fabric, a node needs no subnet for its routed VIPs.
+    if !network.uplinks.loopback_ips.is_empty() && matches!(config.local_interfaces, InterfaceSelector::Default) {
+        return None;
+    }
+
     let names: Vec<&str> = network
         .kernel
         .links

@@ -307,8 +307,12 @@ impl KernelSnapshot {
     /// - deprecated IPv6 addresses, unless they are in a /64 and have a finite lifetime
     /// - a /32 or /128, if the link has a wider subnet in the same IP family
     /// - addresses on the IPVS interface, which belong to Services
+    /// - addresses on loopback, which has no neighbours
     pub fn usable_subnets(&self, link: u32) -> BTreeSet<IpNet> {
-        if self.link(link).is_some_and(|link| link.name == IPVS_INTERFACE) {
+        if self
+            .link(link)
+            .is_some_and(|link| link.is_loopback || link.name == IPVS_INTERFACE)
+        {
             return BTreeSet::new();
         }
 

@@ -262,6 +262,7 @@ fn configured_interfaces<'a>(network: &'a NodeNetwork, config: &NodeConfig, fami
 
     let extra = config.extra_interfaces.iter();
     links.extend(extra.filter_map(|name| network.kernel.link_by_name(name)));
+    links.retain(|link| !link.is_loopback);
     links
 }
 
@@ -319,9 +320,28 @@ pub fn unnumbered_subnets(network: &NodeNetwork) -> BTreeMap<IpNet, &Link> {
         .collect()
 }
 
-/// The node's own addresses in the subnets where it can announce VIPs. The agent publishes them by gossip.
+/// The addresses that the node publishes, by interface name. These are normally its [`subnets_by_interface`].
+///
+/// A node that publishes no address counts as unable to serve. With BGP unnumbered, a working node has only its node
+/// IPs on loopback, so it publishes those as host addresses, which share a subnet with no other node and no VIP.
+pub fn published_addresses(network: &NodeNetwork, config: &NodeConfig) -> BTreeMap<String, BTreeSet<IpNet>> {
+    let mut by_interface = subnets_by_interface(network, config);
+    let node_ips = &network.uplinks.loopback_ips;
+    if by_interface.is_empty()
+        && !node_ips.is_empty()
+        && let Some(loopback) = network.kernel.links.iter().find(|link| link.is_loopback)
+    {
+        by_interface.insert(
+            loopback.name.clone(),
+            node_ips.iter().map(|ip| IpNet::from(*ip)).collect(),
+        );
+    }
+    by_interface
+}
+
+/// The [`published_addresses`] of all interfaces, as the agent gossips them.
 pub fn local_subnets(network: &NodeNetwork, config: &NodeConfig) -> BTreeSet<IpNet> {
-    subnets_by_interface(network, config).into_values().flatten().collect()
+    published_addresses(network, config).into_values().flatten().collect()
 }
 
 /// Lists the interfaces that can't hold local VIPs, each with the reason. An interface is listed only if the

@@ -952,6 +952,40 @@ fn lost_default_route_uses_fallback_interfaces() {
 }
 
 #[test]
+fn loopback_is_no_uplink_and_has_no_subnet() {
+    let node_ips = ["10.255.0.11", "fd00:ff::11"].map(|ip| ip.parse::<IpAddr>().unwrap());
+    let mut kernel = kernel_snapshot();
+    kernel.links.push(Link {
+        index: 1,
+        name: "lo".into(),
+        is_loopback: true,
+        ..kernel.links[0].clone()
+    });
+    for text in ["127.0.0.1/8", "::1/128", "10.255.0.11/32", "fd00:ff::11/64"] {
+        let net: IpNet = text.parse().unwrap();
+        kernel
+            .addresses
+            .push(KernelAddress::new(1, net.addr(), net.prefix_len()));
+    }
+    let published = |kernel: &KernelSnapshot, spec| -> Vec<String> {
+        let network = network_after(&mut UplinkHistory::default(), kernel.clone(), &node_ips);
+        local_subnets(&network, &node_config(spec))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
+    };
+
+    assert!(kernel.usable_subnets(1).is_empty());
+    for spec in [json!({}), json!({"interfaces": ["lo"]})] {
+        assert_eq!(published(&kernel, spec), ["10.31.188.11/16", "fd00::11/64"]);
+    }
+
+    // With BGP unnumbered, the uplinks have no address.
+    kernel.addresses.retain(|address| address.link == 1);
+    assert_eq!(published(&kernel, json!({})), ["10.255.0.11/32", "fd00:ff::11/128"]);
+}
+
+#[test]
 fn new_default_route_keeps_existing_subnets() {
     let own = ["10.31.188.11".parse().unwrap()];
     let route = |link, metric| DefaultRoute {

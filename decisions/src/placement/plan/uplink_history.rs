@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use crds::Family;
 use ipnet::IpNet;
 
+use crate::placement::kernel::KernelAddress;
 use crate::placement::node_network::{NodeNetwork, Uplinks};
 
 /// Remembers the last interface that had each IP family's default route, so that VIPs don't move when a router
@@ -45,8 +46,8 @@ impl UplinkHistory {
     }
 
     /// Records the current default routes, and finds the fallback interfaces. An interface is a fallback if it has one
-    /// of the `node_ips`, which rules out Pod bridges and tunnels. If a default route has disappeared, the interface
-    /// that last had it is also a fallback.
+    /// of the `node_ips`, which rules out Pod bridges and tunnels, and isn't loopback. If a default route has
+    /// disappeared, the interface that last had it is also a fallback.
     ///
     /// As a result, no VIP moves when a VPN or a second network adds a new default route.
     pub fn update(&mut self, network: &NodeNetwork, node_ips: &[IpAddr]) -> Uplinks {
@@ -54,6 +55,10 @@ impl UplinkHistory {
         self.known_uplinks
             .extend(kernel.default_routes.iter().map(|route| (route.family, route.link)));
         self.known_uplinks.retain(|(_, link)| kernel.link(*link).is_some());
+
+        let node_addresses = kernel.addresses.iter().filter(|address| node_ips.contains(&address.ip));
+        let (on_loopback, on_uplinks): (Vec<&KernelAddress>, Vec<_>) =
+            node_addresses.partition(|address| kernel.link(address.link).is_some_and(|link| link.is_loopback));
 
         let mut fallbacks = Vec::new();
         for family in [Family::V4, Family::V6] {
@@ -63,8 +68,7 @@ impl UplinkHistory {
             }
 
             let last = self.by_family.get(&family).copied().filter(|_| route.is_none());
-            let node_addresses = kernel.addresses.iter().filter(|address| node_ips.contains(&address.ip));
-            let links = last.into_iter().chain(node_addresses.map(|address| address.link));
+            let links = last.into_iter().chain(on_uplinks.iter().map(|address| address.link));
             fallbacks.extend(links.map(|link| (family, link)));
         }
 
@@ -72,6 +76,7 @@ impl UplinkHistory {
             fallbacks,
             known: self.known_uplinks.clone(),
             deleted_subnets: self.update_deleted_subnets(network, node_ips),
+            loopback_ips: on_loopback.iter().map(|address| address.ip).collect(),
         }
     }
 }
