@@ -358,13 +358,19 @@ impl VipPlan {
     }
 
     /// Returns two sets: all local VIPs whose election this node has won, and the subset that can't be announced until
-    /// a conflict probe finds them free.
-    pub fn conflict_probe_addresses(&self) -> (BTreeSet<LinkAddress>, BTreeSet<LinkAddress>) {
+    /// a conflict probe finds them free. VIPs whose group turns off the probes are left out.
+    pub fn conflict_probe_addresses(
+        &self,
+        groups: &GroupIndex,
+        services: &ServiceIndex,
+    ) -> (BTreeSet<LinkAddress>, BTreeSet<LinkAddress>) {
         let is_pending =
             |placement: &&Placement| matches!(placement, Placement::PendingProbe(_) | Placement::Conflict(..));
         let owned = self.placements.values().filter_map(Placement::owned_address);
         let pending = self.placements.values().filter(is_pending);
-        (owned.collect(), pending.filter_map(Placement::owned_address).collect())
+        let pending = pending.filter_map(Placement::owned_address);
+        let is_probed = |(_, ip): &LinkAddress| !VipPolicy::of(groups, services, *ip).skips_conflict_probe();
+        (owned.filter(is_probed).collect(), pending.filter(is_probed).collect())
     }
 }
 

@@ -5,7 +5,8 @@
 //! probed at once. The agent's `ConflictTracker` decides when to probe, and handles the results.
 //!
 //! Other nodes' own IPs only get ordinary requests. A node that is checking its IP for conflicts would give it up if it
-//! received a probe.
+//! received a probe. So do the IPv6 VIPs that this node announces. A host answers duplicate address detection with an
+//! advertisement to all hosts, which would take the VIP's clients away from this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,6 +47,8 @@ pub struct ConflictProbeParams {
     /// Hosts that have already announced some of the target addresses. If this isn't empty, the targets aren't probed.
     /// The probe then only checks whether these hosts are nodes.
     pub claims: BTreeMap<IpAddr, Mac>,
+    /// The target addresses that this node announces.
+    pub announced: BTreeSet<IpAddr>,
     /// Replies from these MAC addresses are ignored.
     pub local_macs: BTreeSet<Mac>,
     /// The MAC addresses of other nodes. Their replies only count if no other host replies, and they aren't probed for
@@ -56,7 +59,7 @@ pub struct ConflictProbeParams {
     pub agent_macs: BTreeSet<Mac>,
     /// The IPs of the other nodes. A host that answers for one of them is identified as that node.
     pub node_addresses: BTreeSet<IpAddr>,
-    /// This node's own IPs with their links and prefix lengths. They are the senders of requests for `node_addresses`.
+    /// This node's own IPs with their links and prefix lengths. They are the senders of ordinary requests.
     pub own_addresses: Vec<(u32, IpNet)>,
     /// The hosts that an earlier probe has checked, each with the one node IP to probe it for, or `None` to skip it.
     /// Other hosts are probed for all of `node_addresses`.
@@ -66,11 +69,14 @@ pub struct ConflictProbeParams {
 impl ConflictProbeParams {
     /// Builds the frame that asks for a target's IP. It goes to `to`, or to all hosts.
     fn frame(&self, target: &AnnounceTarget, to: Option<Mac>) -> Vec<u8> {
-        if self.node_addresses.contains(&target.ip) || target.ip == PROXY_TEST_ADDRESS {
+        let is_announced_ipv6 = target.ip.is_ipv6() && self.announced.contains(&target.ip);
+        if is_announced_ipv6 || self.node_addresses.contains(&target.ip) || target.ip == PROXY_TEST_ADDRESS {
             let is_usable =
                 |(link, own): &&(u32, IpNet)| *link == target.link && own.addr().is_ipv4() == target.ip.is_ipv4();
             let usable = self.own_addresses.iter().filter(is_usable);
-            let source = usable.min_by_key(|(_, own)| !own.contains(&target.ip));
+            // Some hosts ignore a solicitation from another subnet, but not one from a link-local address.
+            let is_link_local = |own: &IpNet| matches!(own, IpNet::V6(own) if own.addr().is_unicast_link_local());
+            let source = usable.min_by_key(|(_, own)| (!own.contains(&target.ip), !is_link_local(own)));
             return ordinary_request(target.mac, source.map(|(_, own)| own.addr()), target.ip, to);
         }
 

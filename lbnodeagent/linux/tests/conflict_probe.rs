@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use common::{FrameCapture, NeighborHost, addr, create_veth_pair, find_link, in_namespace, probed_ip};
 use linux::conflict_probe::{ConflictProbeParams, find_foreign_hosts};
 use linux::kernel::Link;
-use linux::neighbor::frame::{Mac, arp_probe, dad_solicitation, format_mac};
+use linux::neighbor::frame::{Mac, arp_probe, dad_solicitation, format_mac, parse_address_claim};
 use linux::neighbor::{AnnounceTarget, NeighborAnnouncer};
 
 const VIPS: [&str; 2] = ["10.31.188.64", "2001:db8::64"];
@@ -68,6 +68,36 @@ fn foreign_host_is_found_with_its_mac() {
             .collect();
         assert_eq!(named, VIPS.map(|vip| (vip.to_owned(), mac.clone())));
         assert!(foreign.ip("neigh show 10.31.0.77").contains("02:00:00:00:00:99"));
+    });
+}
+
+#[test]
+fn probe_of_announced_vip_finds_a_host_and_causes_no_multicast_answer() {
+    in_namespace(async || {
+        create_veth_pair();
+        let other = NeighborHost::new();
+        let link = find_link("eth0").await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        for vip in ["10.31.188.64/16", "2001:db8::64/64 nodad"] {
+            other.ip(&format!("address add {vip} dev far0"));
+            common::ip(&format!("address add {vip} dev eth0"));
+        }
+
+        for is_numbered in [true, false] {
+            let mut probe = conflict_probe(&link, &vips(), &[]);
+            probe.announced = vips().into();
+            probe.own_addresses.retain(|_| is_numbered);
+            let capture = FrameCapture::open();
+            let taken = find_foreign_hosts(&announcer, &probe).await.unwrap();
+            assert!(taken.keys().eq(&vips()), "{taken:?}");
+
+            let claims_vip = |frame: &[u8]| parse_address_claim(frame).is_some_and(|(ip, _)| vips().contains(&ip));
+            let answers = capture.frames(link.index, claims_vip);
+            assert!(
+                answers.len() >= 2 && answers.iter().all(|frame| frame[..6] == link.mac.unwrap()),
+                "{answers:x?}"
+            );
+        }
     });
 }
 

@@ -1260,6 +1260,16 @@ fn skip_ipv6_dad_skips_only_ipv6_probes() {
                 is_owner && may_skip,
                 "{placements:?}"
             );
+
+            // The group skips DAD now, which also stops the probes of announced VIPs.
+            let service = ManagedService {
+                vips: [vip.parse().unwrap()].into(),
+                groups: ["g".into()].into(),
+                ..ManagedService::default()
+            };
+            let services: ServiceIndex = [(ServiceKey::new("default", "web"), service)].into_iter().collect();
+            let (probed, _) = plan_all(&cluster.input(&services)).conflict_probe_addresses(&cluster.groups, &services);
+            assert_eq!(probed.len(), usize::from(is_owner && !may_skip), "{vip}");
         }
     }
 }

@@ -72,6 +72,13 @@ struct DuplicateHost {
     answers_probes: bool,
 }
 
+enum ProbePurpose {
+    /// Find the hosts that use the addresses, of which this node announces these.
+    Search { announced: BTreeSet<IpAddr> },
+    /// Identify the host that has claimed an address.
+    Claim(IpAddr, Mac),
+}
+
 /// The kind of host that has replied to a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum HostKind {
@@ -187,7 +194,8 @@ impl ConflictTracker {
         effects: &mut EffectQueue,
     ) {
         if self.detector.record_foreign_claim(ctx.now.uptime, address) {
-            self.start_probe(ctx, vec![address], [(address.1, mac)].into(), last_sync, effects);
+            let purpose = ProbePurpose::Claim(address.1, mac);
+            self.start_probe(ctx, vec![address], purpose, last_sync, effects);
         }
     }
 
@@ -206,7 +214,8 @@ impl ConflictTracker {
     ) {
         let (due, recheck_in) = self.detector.due_preprobes(ctx.now.uptime, upcoming);
         self.upcoming_probe_at = recheck_in.map(|wait| ctx.now.uptime + wait);
-        self.start_probe(ctx, due, BTreeMap::new(), last_sync, effects);
+        let announced = BTreeSet::new();
+        self.start_probe(ctx, due, ProbePurpose::Search { announced }, last_sync, effects);
     }
 
     /// Returns whether the upcoming addresses are due to be probed, and clears that deadline.
@@ -254,8 +263,8 @@ impl ConflictTracker {
                 self.duplicates.insert(address, DuplicateHost { mac, answers_probes });
             }
         } else if has_answered_before {
-            // The host has stopped answering, so stop reporting it now. The detector would remember an IPv6 host for
-            // another minute, because IPv6 replies also count as claims.
+            // The host has stopped answering, so stop reporting it now. The detector would remember it for a minute
+            // after its last claim.
             self.duplicates.remove(&address);
         }
     }
@@ -273,12 +282,15 @@ impl ConflictTracker {
             return;
         }
 
-        let (announced, unchecked) = plan.conflict_probe_addresses();
-        let (due, rechecks) = self.detector.due_probes(ctx.now.uptime, scope, &announced, &unchecked);
+        let (owned, pending) = plan.conflict_probe_addresses(ctx.cluster.groups(), ctx.cluster.managed_services());
+        let (due, rechecks) = self.detector.due_probes(ctx.now.uptime, scope, &owned, &pending);
         for (vip, wait) in rechecks {
             effects.requeue_vip(vip, ctx.now.uptime + wait);
         }
-        self.start_probe(ctx, due, BTreeMap::new(), last_sync, effects);
+
+        let announced = due.iter().filter(|address| !pending.contains(address));
+        let announced = announced.map(|(_, ip)| *ip).collect();
+        self.start_probe(ctx, due, ProbePurpose::Search { announced }, last_sync, effects);
     }
 
     /// Schedules a probe of the addresses that the allocator will assign next. Call this when they may have changed.
@@ -355,13 +367,12 @@ impl ConflictTracker {
         }
     }
 
-    /// Starts a probe for the addresses in `due`, which the detector must already have marked as being probed. `claims`
-    /// has the MAC address of any host that claimed one of them.
-    pub(super) fn start_probe(
+    /// Starts a probe for the addresses in `due`, which the detector must already have marked as being probed.
+    fn start_probe(
         &mut self,
         ctx: &Context,
         due: Vec<LinkAddress>,
-        claims: BTreeMap<IpAddr, Mac>,
+        purpose: ProbePurpose,
         last_sync: &FullSyncResult,
         effects: &mut EffectQueue,
     ) {
@@ -372,12 +383,15 @@ impl ConflictTracker {
         let nodes = Arc::new(KnownNodes::new(ctx, Some(last_sync)));
         let starts = due.iter().map(|address| (*address, Arc::clone(&nodes)));
         self.nodes_at_probe_start.extend(starts);
-        if !claims.is_empty() {
-            self.claim_checks.extend(&due);
-        }
 
         let mut probe = last_sync.conflict_probe(&due);
-        probe.claims = claims;
+        match purpose {
+            ProbePurpose::Search { announced } => probe.announced = announced,
+            ProbePurpose::Claim(ip, mac) => {
+                self.claim_checks.extend(&due);
+                probe.claims.insert(ip, mac);
+            }
+        }
         nodes.add_agent_macs(&mut probe);
 
         let peers = last_sync
