@@ -63,7 +63,8 @@ pub enum ProblemReason {
     NodeAddress,
     /// Other agents don't reply on the heartbeat port, UDP 7935.
     ClosedPort,
-    /// The node's own ports are reachable through the VIPs, in addition to the Services' ports.
+    /// The node's own ports are reachable through the VIPs, in addition to the Services' ports, or a VLAN that
+    /// should be closed isn't isolated.
     OpenPorts,
     /// The node can't route replies through the interface or gateway that is configured for a VIP's pool.
     ReplyRouting,

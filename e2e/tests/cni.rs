@@ -32,6 +32,29 @@ fn calico_works_with_vxlan() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Calico: make calico"]
+fn calico_uses_a_closed_vlan_with_its_bgp_mesh() -> Result<()> {
+    check_calico_on_vlan(CniPlugin::Calico, ProxyMode::Nftables)
+}
+
+#[test]
+#[ignore = "needs Calico: make calico"]
+fn calico_uses_a_closed_vlan_with_vxlan() -> Result<()> {
+    check_calico_on_vlan(CniPlugin::CalicoVxlan, ProxyMode::Iptables)
+}
+
+fn check_calico_on_vlan(plugin: CniPlugin, proxy: ProxyMode) -> Result<()> {
+    let options = LabOptions {
+        pods: PodNetwork::Cni(plugin),
+        proxy,
+        ..LabOptions::fresh_api_server()
+    };
+    Lab::run(options, async |lab| {
+        crate::vlan::calico::check_slaac_vlan(&lab, Some(plugin)).await
+    })
+}
+
+#[test]
 #[ignore = "needs Flannel: make flannel"]
 fn flannel_works_with_kube_proxy() -> Result<()> {
     check_platform("Flannel, kube-proxy", CniPlugin::Flannel, ProxyMode::Iptables)

@@ -1,6 +1,7 @@
 //! Pools on a network of their own: `interface` and `gateway` of a ServiceGroup.
 
 mod benchmark;
+pub(crate) mod calico;
 mod dmz;
 mod firewalls;
 mod marks;

@@ -567,7 +567,8 @@ impl Agent {
         network.eligibility.extend(mistaken);
 
         let proxy = self.participation.service_proxy(ctx, &network.kernel);
-        let routing = ReturnRouting::for_network(network, ctx.cluster.groups(), proxy);
+        let calico = guards::calico_guard::ipv6_addresses(ctx);
+        let routing = ReturnRouting::for_network(network, ctx.cluster.groups(), proxy, &calico);
         self.return_routing.set_routing(&mut ctx.tables, routing);
         self.health.update_subnets(ctx, network, config);
         network.eligibility.extend(self.health.restrictions());
@@ -888,7 +889,7 @@ impl Agent {
         problems.extend(self.dsr.problems(ctx));
         problems.extend(self.port_filter.problems());
         problems.extend(self.bypass.problems());
-        problems.extend(self.return_routing.problems(ctx, self.vips.local_vips(), proxy));
+        problems.extend(self.return_routing.problems(ctx, &network.kernel, &self.vips, proxy));
         problems
     }
 

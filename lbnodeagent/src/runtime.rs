@@ -628,7 +628,7 @@ async fn run_job(
         Job::ProbeProxy(port) => JobResult::Proxy(kube_proxy::probe_health(port).await),
         Job::CheckArp(subnets, turn) => {
             let check = spawn_blocking(move || arp_check::check_subnets(&subnets, turn));
-            JobResult::LinksIgnoringArp(check.await.unwrap_or_default())
+            JobResult::LinkSysctls(check.await.unwrap_or_default())
         }
         Job::ReadProxyRules => {
             let read = spawn_blocking(move || kube_proxy::has_kernel_rules(host));

@@ -58,7 +58,7 @@ pub(super) async fn start(lab: &Lab, directory: &Path, backend: Backend) -> Resu
         } else {
             "calico-node -felix-ready"
         };
-        let probe = command(lab, node, directory, backend, probe).await?;
+        let probe = command(lab, node, directory, probe).await?;
         wait_until(&format!("Calico on {} is ready", node.ns), START_TIMEOUT, async || {
             lab.check_processes()?;
             node_sandbox::run(lab, node, probe.clone()).await
@@ -127,17 +127,17 @@ async fn start_node(lab: &Lab, node: &LabNode, directory: &Path, backend: Backen
         "calico-node -allocate-tunnel-addrs -allocate-tunnel-addrs-run-once",
     ];
     for line in setup.into_iter().chain((backend == Backend::Bird).then_some(confd)) {
-        node_sandbox::run(lab, node, command(lab, node, directory, backend, line).await?).await?;
+        node_sandbox::run(lab, node, command(lab, node, directory, line).await?).await?;
     }
 
     for (name, line) in daemons(backend) {
-        node_sandbox::start_daemon(lab, node, name, command(lab, node, directory, backend, line).await?)?;
+        node_sandbox::start_daemon(lab, node, name, command(lab, node, directory, line).await?)?;
     }
     Ok(())
 }
 
 /// A shell command with the container's environment.
-async fn command(lab: &Lab, node: &LabNode, directory: &Path, backend: Backend, line: &str) -> Result<CommandSpec> {
+async fn command(lab: &Lab, node: &LabNode, directory: &Path, line: &str) -> Result<CommandSpec> {
     let kubeconfig = lab.service_account_kubeconfig("kube-system", "calico-node").await?;
     let path = format!("{}/bin:/usr/sbin:/usr/bin", directory.display());
     let in_lab = [
@@ -155,8 +155,23 @@ async fn command(lab: &Lab, node: &LabNode, directory: &Path, backend: Backend, 
         ("FELIX_XDPENABLED", "false"),
     ];
 
+    // A test may have changed the DaemonSet's variables.
+    let listing = lab
+        .kubectl([
+            "set",
+            "env",
+            "daemonset/calico-node",
+            "-n",
+            "kube-system",
+            "-c",
+            "calico-node",
+            "--list",
+        ])
+        .await?;
+    let variables = listing.lines().filter(|line| !line.starts_with('#'));
+
     let mut program = CommandSpec::new(["sh", "-c", &format!("PATH='{path}'; exec {line}")]);
-    for (name, value) in variables(backend)?.into_iter().chain(in_lab) {
+    for (name, value) in variables.filter_map(|line| line.split_once('=')).chain(in_lab) {
         program = program.env(name, value);
     }
     Ok(program.single_threaded())

@@ -242,9 +242,18 @@ fn send_router_advertisement(lab: &Lab) -> Result<()> {
     })?
 }
 
-async fn wait_for_slaac_address(lab: &Lab) -> Result<IpAddr> {
+/// Gives the nodes SLAAC addresses on the VLAN.
+pub(super) async fn autoconfigure_nodes(lab: &Lab) -> Result<()> {
+    let autoconfigure = "cd /proc/sys/net/ipv6/conf/eth1; echo 2 >accept_ra; echo 1 >autoconf; \
+        echo 4096 >ra_defrtr_metric; echo 0 >addr_gen_mode";
+    run_on_nodes(lab, autoconfigure).await?;
+    run_script(lab, "visitor", "sysctl -qw net.ipv6.conf.eth1.accept_ra=0").await?;
+    send_router_advertisement(lab)
+}
+
+pub(super) async fn wait_for_slaac_address(lab: &Lab, ns: &str) -> Result<IpAddr> {
     wait_until("the node has a SLAAC address", WAIT_TIMEOUT, async || {
-        let listing = run_script(lab, OWNER, "ip -6 -o address show dev eth1 mngtmpaddr -tentative").await?;
+        let listing = run_script(lab, ns, "ip -6 -o address show dev eth1 mngtmpaddr -tentative").await?;
         let address = listing.split([' ', '/']).find(|word| word.starts_with("fd00:56:"));
         Ok(address.context("it has none")?.parse()?)
     })
@@ -265,12 +274,8 @@ fn router_advertisement_leaves_the_vlan_closed() -> Result<()> {
             lab.in_netns(ns, || connect().is_ok())
         };
 
-        let autoconfigure = "cd /proc/sys/net/ipv6/conf/eth1; echo 2 >accept_ra; echo 1 >autoconf; \
-            echo 4096 >ra_defrtr_metric; echo 0 >addr_gen_mode";
-        run_on_nodes(&lab, autoconfigure).await?;
-        run_script(&lab, "visitor", "sysctl -qw net.ipv6.conf.eth1.accept_ra=0").await?;
-        send_router_advertisement(&lab)?;
-        let node_ip = wait_for_slaac_address(&lab).await?;
+        autoconfigure_nodes(&lab).await?;
+        let node_ip = wait_for_slaac_address(&lab, OWNER).await?;
         let node_port = get_field(&lab, "default", "service/home", "{.spec.ports[0].nodePort}").await?;
         let inner = inner_targets(&lab).await?;
         route_by_owner(&lab, "visitor", "eth1", &inner).await?;

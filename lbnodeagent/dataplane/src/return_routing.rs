@@ -26,8 +26,9 @@ use decisions::placement::node_network::{GroupRange, NodeNetwork};
 use decisions::placement::node_problem::ServiceProxy;
 use decisions::placement::plan::GroupIndex;
 use ipnet::IpNet;
-use linux::kernel::Link;
+use linux::kernel::{KernelSnapshot, Link};
 
+pub use self::closed_link::CalicoAddresses;
 pub(crate) use self::closed_link::ClosedLink;
 pub use self::mark::MarkMask;
 pub(crate) use self::policy::count_entries;
@@ -115,6 +116,14 @@ impl ReturnRoute {
         subnet.into_iter().chain(gateway.map(IpNet::from))
     }
 
+    /// Whether `rp_filter` would drop all clients outside the subnet, even in loose mode. Linux treats that mode as
+    /// strict on a link without any IPv4 address, which is the case if the link's VIPs are hidden.
+    pub fn needs_gateway_for_rp_filter(&self, kernel: &KernelSnapshot, has_visible_vip: impl FnOnce() -> bool) -> bool {
+        let has_own_address = kernel.addresses_on(self.link).any(|address| address.ip.is_ipv4());
+        let lacks_way_back = self.family() == Family::V4 && self.gateway.is_none() && !self.is_default_link;
+        lacks_way_back && !has_own_address && !has_visible_vip()
+    }
+
     /// Whether this route needs the `src_valid_mark` sysctl. Without it, a strict `rp_filter` would look up a request's
     /// source IP in the node's normal routes instead of this route's table, and drop the request.
     fn needs_source_marks(&self) -> bool {
@@ -136,12 +145,17 @@ pub struct ReturnRouting {
 impl ReturnRouting {
     /// Plans the routes and closed links. A range needs a route if it has a gateway, or if the node has no address in
     /// its subnet.
-    pub fn for_network(network: &NodeNetwork, groups: &GroupIndex, proxy: ServiceProxy) -> Self {
+    pub fn for_network(
+        network: &NodeNetwork,
+        groups: &GroupIndex,
+        proxy: ServiceProxy,
+        calico: &CalicoAddresses,
+    ) -> Self {
         let mut routing = Self::default();
         // Don't filter any link if Cilium is the Service proxy. Cilium translates requests before the filter sees them,
         // so the filter couldn't tell that they were sent to a VIP.
         if proxy != ServiceProxy::Cilium && network.group_ranges().next().is_some() {
-            routing.closed_links = closed_link::find_closed_links(network, groups);
+            routing.closed_links = closed_link::find_closed_links(network, groups, calico);
         }
 
         let ranges = network.group_ranges();
@@ -173,6 +187,12 @@ impl ReturnRouting {
             .filter(is_in_range)
             .collect();
         routing
+    }
+
+    /// The closed link that forwards IPv6 because Calico uses it, if there is one.
+    pub fn calico_link(&self) -> Option<u32> {
+        let closed = self.closed_links.iter().find(|closed| closed.calico_peers.is_some());
+        closed.map(|closed| closed.link)
     }
 
     /// The IP families that need the nftables table.

@@ -6,6 +6,11 @@ pub fn read_sysctl(name: &str) -> Option<u64> {
     text.ok()?.trim().parse().ok()
 }
 
+/// Whether the kernel's reverse path filter is on for an interface, in strict or loose mode.
+pub fn has_reverse_path_filter(interface: &str) -> bool {
+    read_ipv4_setting(interface, "rp_filter") > Some(0)
+}
+
 /// The value of an IPv4 setting that applies to an interface: the greater of its own and that of `all`.
 fn read_ipv4_setting(interface: &str, setting: &str) -> Option<u64> {
     let [all, own] = ["all", interface].map(|name| read_sysctl(&format!("ipv4/conf/{name}/{setting}")));

@@ -13,6 +13,7 @@ use crds::problem::{NodeProblem, ProblemReason};
 use daemon::Now;
 use dataplane::kube_proxy::{KubeProxyFault, ProxyProbeResult};
 use dataplane::return_routing::RoutingSettings;
+use dataplane::return_routing::arp_check::LinkSysctls;
 use dataplane::table_writer::TableWriter;
 use decisions::Uptime;
 use decisions::placement::api_cache::{ApiCache, WatchEvent};
@@ -98,8 +99,7 @@ pub(crate) struct JobResults {
     pub(crate) proxy_fault: Option<KubeProxyFault>,
     /// The latest result of probing kube-proxy's health port.
     pub(crate) proxy_answer: Option<ProxyProbeResult>,
-    /// The links on which `arp_ignore` prevents the kernel from answering ARP requests for /32 VIPs.
-    pub(crate) links_ignoring_arp: BTreeSet<u32>,
+    pub(crate) link_sysctls: LinkSysctls,
     /// Whether kube-proxy's rules are in this node's kernel. `None` if that is unknown.
     pub(crate) has_proxy_rules: Option<bool>,
     /// Whether kube-proxy's rules existed earlier but were missing in the latest reading. This is gossiped before the

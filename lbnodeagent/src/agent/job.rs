@@ -12,7 +12,7 @@ use dataplane::dsr::DsrCheckResult;
 use dataplane::dsr::health::HopProbe;
 use dataplane::kube_proxy::ProxyProbeResult;
 use dataplane::owned_table::{OwnedTable, TableFingerprint};
-use dataplane::return_routing::arp_check::UnnumberedSubnet;
+use dataplane::return_routing::arp_check::{LinkSysctls, UnnumberedSubnet};
 use dataplane::table_change::TableChange;
 use dataplane::table_writer::WriteOutcome;
 use decisions::placement::reconcile_scope::LinkAddress;
@@ -36,7 +36,7 @@ pub enum Job {
     ProbeApiServer,
     /// Probe kube-proxy's health endpoint on this port.
     ProbeProxy(u16),
-    /// Refresh the ARP entries of these subnets' gateways, and read the `arp_ignore` sysctl of their links. The number
+    /// Refresh the ARP entries of these subnets' gateways, and read the sysctls of their links. The number
     /// is how many times this job has run.
     CheckArp(Vec<UnnumberedSubnet>, usize),
     /// Look for kube-proxy's rules in the kernel.
@@ -65,7 +65,7 @@ pub enum JobResult {
     /// Whether the API server has responded.
     ApiServer(bool),
     Proxy(ProxyProbeResult),
-    LinksIgnoringArp(BTreeSet<u32>),
+    LinkSysctls(LinkSysctls),
     /// Whether kube-proxy's rules are in the kernel, or `None` if that is unknown. The agent must receive this before
     /// its first step.
     ProxyRules(Option<bool>),

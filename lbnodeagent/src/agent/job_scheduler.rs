@@ -164,9 +164,9 @@ impl JobScheduler {
                 self.api_server.finish(now + ISOLATION_PROBE_INTERVAL);
                 replace_if_changed(&mut results.is_api_reachable, has_answered)
             }
-            JobResult::LinksIgnoringArp(links) => {
+            JobResult::LinkSysctls(sysctls) => {
                 self.arp.finish(now + ARP_CHECK_INTERVAL);
-                replace_if_changed(&mut results.links_ignoring_arp, links)
+                replace_if_changed(&mut results.link_sysctls, sysctls)
             }
             JobResult::Proxy(answer) => {
                 let health = self.proxy_health.get_or_insert_default();

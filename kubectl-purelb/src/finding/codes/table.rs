@@ -264,9 +264,9 @@ codes! {
         "The `purelb_lbnodeagent_flow_table_full` metric."
         "Spread the VIPs across more nodes, or set `directServerReturn: false` in the busiest ServiceGroup. See \
          [the limits](dsr-reference.md#flow-table).";
-    PLB219 Warning [] "a node's own ports are exposed on VIPs"
+    PLB219 Warning [] "a node's own ports are exposed"
         "The agent cannot restrict VIPs to their Services' ports, so NodePorts and host daemons such as SSH are \
-         reachable on them. The Services still work."
+         reachable on them. Or a VLAN isn't isolated, because Calico uses it. The Services still work."
         "`nft list table ip purelb-ports` on the node"
         "The message says what to change. `openNodePorts: true` in a ServiceGroup accepts open ports on its addresses.";
     PLB220 Error [] "several nodes hold the control-plane VIP"
@@ -289,8 +289,9 @@ codes! {
          [k3s](platform-guides.md#k3s).";
     PLB223 Error [NoReply, RepliesLost, NoPackets] "return traffic cannot leave through the pool's interface"
         [BreaksOwnedVips]
-        "The range's gateway does not respond, the kernel refuses the routes or ignores ARP (`arp_ignore`), or \
-         Cilium's kube-proxy replacement routes the return traffic. Clients behind the gateway get no replies."
+        "The range's gateway does not respond, hidden VIPs need a `gateway` because of `rp_filter`, the kernel \
+         refuses the routes or ignores ARP (`arp_ignore`), or Cilium's kube-proxy replacement routes the return \
+         traffic. Clients behind the gateway get no replies."
         "The `PROBLEM` column of `kubectl get lbnodes -n purelb`, and `ip neighbour show GATEWAY` on the node"
         "The message says what to change. See [a pool on a VLAN](vlan.md).";
     PLB224 Error [NotAnnounced, NoReply, RepliesLost, NoPackets] "a node cannot serve"

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use linux::kernel::BatchSocket;
 use linux::neighbor::frame::arp_request;
 use linux::neighbor::{AnnounceTarget, NeighborAnnouncer};
+use linux::sysctl::has_reverse_path_filter;
 use linux::sysctl::read_sysctl;
 use rtnetlink::packet_route::neighbour::NeighbourState::{Noarp, Permanent, Reachable};
 
@@ -25,11 +26,20 @@ pub struct UnnumberedSubnet {
     pub gateway: Option<IpAddr>,
 }
 
-/// Keeps the gateways' MAC addresses resolved, and returns the links on which the kernel ignores ARP requests for VIPs.
+/// The links of [`UnnumberedSubnet`]s whose sysctls can keep clients away.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LinkSysctls {
+    /// `arp_ignore` prevents the kernel from answering ARP requests for /32 VIPs.
+    pub ignoring_arp: BTreeSet<u32>,
+    /// `rp_filter` is on.
+    pub filtering_sources: BTreeSet<u32>,
+}
+
+/// Keeps the gateways' MAC addresses resolved, and reads the sysctls of the subnets' links.
 ///
 /// Each call sends at most one ARP request. `turn` selects the subnet that is tried first, so the caller should
 /// increment it on every call. May block for a few milliseconds.
-pub fn check_subnets(subnets: &[UnnumberedSubnet], turn: usize) -> BTreeSet<u32> {
+pub fn check_subnets(subnets: &[UnnumberedSubnet], turn: usize) -> LinkSysctls {
     let in_turn = subnets.iter().cycle().skip(turn % subnets.len().max(1));
     in_turn.take(subnets.len()).find_map(request_gateway);
 
@@ -37,7 +47,13 @@ pub fn check_subnets(subnets: &[UnnumberedSubnet], turn: usize) -> BTreeSet<u32>
         let [all, own] = ["all", &subnet.interface].map(|name| read_sysctl(&format!("ipv4/conf/{name}/arp_ignore")));
         all.max(own).is_some_and(|value| SILENT_ARP_IGNORE.contains(&value))
     });
-    silent.map(|subnet| subnet.vip.link).collect()
+    let filtering = subnets
+        .iter()
+        .filter(|subnet| has_reverse_path_filter(&subnet.interface));
+    LinkSysctls {
+        ignoring_arp: silent.map(|subnet| subnet.vip.link).collect(),
+        filtering_sources: filtering.map(|subnet| subnet.vip.link).collect(),
+    }
 }
 
 /// Sends an ARP request for the gateway, with the VIP as its source IP, unless the kernel already knows that the

@@ -9,6 +9,9 @@
 //!
 //! DSR forwards packets to other nodes before routing, which would bypass the filter. Frames that are clearly addressed
 //! to this node are therefore also filtered on arrival.
+//!
+//! Calico's default method can choose an autoconfigured address for the IPv6 Pod network. Its link then forwards all
+//! IPv6 packets, because the agent doesn't know Calico's IP pools, and admits the other nodes' Calico addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,7 +24,7 @@ use linux::kernel::{KernelAddress, RouteOrigin};
 use linux::neighbor::Mac;
 use linux::netfilter::NftBatch;
 use linux::netfilter::expr::*;
-use linux::netfilter::table::{ChainHook, NftTable};
+use linux::netfilter::table::{ChainHook, NftTable, SetSpec, address_bytes, set_element};
 use linux::netfilter::uapi::{IPPROTO_UDP, NF_INET_FORWARD, NF_INET_LOCAL_IN};
 use liveness::detector::DETECTOR_PORT;
 use liveness::gossip::GOSSIP_PORT;
@@ -32,12 +35,20 @@ use super::matches::{is_connection_to, is_frame_to, is_icmpv6, is_packet_to};
 const PRIORITY: i32 = -310;
 const INPUT_CHAIN: &str = "closed-input";
 const FORWARD_CHAIN: &str = "closed-forward";
+const CALICO_PEERS_SET: &str = "calico-peers";
 
 const DHCP_CLIENT_PORT: u16 = 68;
 const DHCPV6_CLIENT_PORT: u16 = 546;
 /// The first and last allowed `ICMPv6` type. The range covers echo replies, multicast listener discovery, and neighbour
 /// discovery without redirects (RFC 4443, 2710, 4861).
 const LINK_ICMPV6_TYPES: [u8; 2] = [129, 136];
+
+/// The IPv6 addresses that Calico has chosen for the nodes.
+#[derive(Clone, Debug, Default)]
+pub struct CalicoAddresses {
+    pub own: Option<IpAddr>,
+    pub peers: BTreeSet<IpAddr>,
+}
 
 /// A link on which the node has no address in one IP family. That family's traffic is filtered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,12 +65,18 @@ pub(crate) struct ClosedLink {
     pub(crate) node_addresses: BTreeSet<IpAddr>,
     /// Whether other agents may probe the `node_addresses`.
     pub(crate) admits_agents: bool,
+    /// The other nodes' Calico addresses, if Calico uses one of the `node_addresses`.
+    pub(crate) calico_peers: Option<BTreeSet<IpAddr>>,
 }
 
 /// Returns the links that the node uses only for Services. A link is listed once for each IP family that has neither a
 /// node address nor a default route on it. Links that are down are included, so that the filter is already in place
 /// when they come up.
-pub(super) fn find_closed_links(network: &NodeNetwork, groups: &GroupIndex) -> Vec<ClosedLink> {
+pub(super) fn find_closed_links(
+    network: &NodeNetwork,
+    groups: &GroupIndex,
+    calico: &CalicoAddresses,
+) -> Vec<ClosedLink> {
     let kernel = &network.kernel;
     let isolated = find_isolated_links(network);
     let own_ips = kernel.foreign_addresses();
@@ -104,6 +121,12 @@ pub(super) fn find_closed_links(network: &NodeNetwork, groups: &GroupIndex) -> V
     for family in [Family::V4, Family::V6] {
         let unused = links.iter().filter(|link| !used.contains(&(family, **link)));
         closed.extend(unused.map(|link| ClosedLink::new(network, groups, *link, family)));
+    }
+
+    let has_calico_address =
+        |closed: &&mut ClosedLink| calico.own.is_some_and(|ip| closed.node_addresses.contains(&ip));
+    if let Some(closed) = closed.iter_mut().find(has_calico_address) {
+        closed.calico_peers = Some(calico.peers.clone());
     }
     closed
 }
@@ -164,6 +187,7 @@ impl ClosedLink {
             admits_agents: family == Family::V6 && (has_ipv6_pool || !subnets.is_empty()),
             subnets,
             node_addresses,
+            calico_peers: None,
         }
     }
 }
@@ -208,11 +232,17 @@ pub(super) fn add_filter(table: NftTable, batch: &mut NftBatch, arrival_chain: &
         let untranslated = bounds.map(|(first, last)| is_packet_to(table, first, last));
         let is_bridged = has_meta(SCRATCH_REG, MetaKey::OutputInterface, &link.to_ne_bytes());
 
+        let calico_peers = closed.calico_peers.as_ref();
+        let is_from_calico = calico_peers.map(|peers| add_calico_peers(table, batch, peers));
         let for_node = link_protocols(table.family)
             .into_iter()
-            .chain(agent_ports(table, closed));
+            .chain(agent_ports(table, closed))
+            .chain(is_from_calico);
         let received = untranslated.chain(translated.clone());
         let input_chain = add_link_chain(table, batch, INPUT_CHAIN, closed, for_node, received);
+        if calico_peers.is_some() {
+            continue;
+        }
         add_link_chain(table, batch, FORWARD_CHAIN, closed, [], translated.chain([is_bridged]));
 
         // Connection tracking hasn't run on arrival, so only the later chains can tell replies from new connections.
@@ -257,6 +287,17 @@ fn add_link_chain(
     rules! { table, batch, chain; rule_counter(), drop_packet(); }
     rules! { table, batch, base; is_from_link(closed.link), go_to(&chain); }
     chain
+}
+
+/// Adds the set of the other nodes' Calico addresses, and returns a condition that matches their packets.
+fn add_calico_peers(table: NftTable, batch: &mut NftBatch, peers: &BTreeSet<IpAddr>) -> NftExpr {
+    table.add_set(batch, 1, SetSpec::new(CALICO_PEERS_SET, table.address_type(), None));
+    table.add_elements(
+        batch,
+        CALICO_PEERS_SET,
+        peers.iter().map(|ip| set_element(&address_bytes(*ip))),
+    );
+    sequence([table.load_source(KEY_REG), is_in_set(CALICO_PEERS_SET)])
 }
 
 /// Returns conditions that match other agents' packets to the node's addresses on a link.

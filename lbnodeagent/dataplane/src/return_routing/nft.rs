@@ -24,6 +24,9 @@ use crate::owned_table::OwnedTable;
 
 /// Runs before `raw` (-300), which is the earliest point at which firewalls validate source IPs.
 const REQUESTS_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -310);
+/// Runs after connection tracking (-200), and before the port filter (-160).
+const EARLY_FLAG_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -170);
+const EARLY_FLAG_CHAIN: &str = "early-flag";
 /// Runs after kube-proxy's DNAT (-100), and after firewalld has validated source IPs (10).
 const PREROUTING_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, 200);
 /// Handles replies that the node itself sends. In a `route` chain, the kernel reroutes a packet if its mark changes.
@@ -77,7 +80,11 @@ pub(super) fn replace_table(
     writer.add_neighbor_chain();
     writer.add_marking_chains(&routing.node_addresses);
     for (number, route) in routes {
-        writer.add_route(*number, route, closed.iter().any(|closed| closed.link == route.link));
+        let is_closed = closed
+            .iter()
+            .any(|it| it.link == route.link && it.calico_peers.is_none());
+        writer.add_route(*number, route, is_closed);
+        writer.add_early_flag(route);
     }
     rules! { writer, "prerouting"; go_to(UNMARK_CHAIN); }
 
@@ -131,6 +138,7 @@ impl MarkChainWriter {
     fn add_marking_chains(&mut self, node_addresses: &BTreeSet<IpAddr>) {
         let Self { table, mask, .. } = *self;
         self.add_chain("requests", Some(REQUESTS_HOOK));
+        self.add_chain(EARLY_FLAG_CHAIN, Some(EARLY_FLAG_HOOK));
         self.add_chain("prerouting", Some(PREROUTING_HOOK));
         self.add_chain("output", Some(OUTPUT_HOOK));
 
@@ -138,9 +146,12 @@ impl MarkChainWriter {
         let lacks_flag = || lacks_ct_mark(mask.connection_flag());
         rules! { self, "prerouting"; lacks_flag(), has_ct_state(CT_ESTABLISHED | CT_RELATED), accept_packet(); }
         rules! { self, "output"; lacks_flag(), accept_packet(); }
+        rules! { self, EARLY_FLAG_CHAIN; is_ct_confirmed(), accept_packet(); }
 
         for &ip in node_addresses.iter().filter(|ip| Family::of(**ip) == table.family) {
-            rules! { self, "requests"; is_packet_to(table, ip, ip), accept_packet(); }
+            for chain in ["requests", EARLY_FLAG_CHAIN] {
+                rules! { self, chain; is_packet_to(table, ip, ip), accept_packet(); }
+            }
             rules! { self, "prerouting"; is_connection_to(ip, ip), accept_packet(); }
         }
     }
@@ -160,6 +171,25 @@ impl MarkChainWriter {
             rules! { self, "requests";
                 is_from_link(route.link), is_icmpv6(NEIGHBOR_DISCOVERY_TYPES), is_packet_from(self.table, neighbors),
                     mark.clone();
+            }
+        }
+    }
+
+    /// Sets the connection flag before the port filter runs, so that its refusals take the route too. All other
+    /// connections to this node's VIPs would get the flag later.
+    fn add_early_flag(&mut self, route: &ReturnRoute) {
+        let flag = self.mask.connection_flag();
+        for range in &route.ranges {
+            let is_request = sequence([
+                is_from_link(route.link),
+                is_packet_to(self.table, range.first(), range.last()),
+            ]);
+            // These clients may have bypassed the gateway.
+            for subnet in &route.adjacent_subnets {
+                rules! { self, EARLY_FLAG_CHAIN; is_request.clone(), is_packet_from(self.table, *subnet), accept_packet(); }
+            }
+            rules! { self, EARLY_FLAG_CHAIN;
+                is_request, has_ct_state(CT_NEW), is_local_destination(), set_ct_mark_bits(flag, flag), accept_packet();
             }
         }
     }

@@ -29,7 +29,11 @@ fn network_with(assigned_ranges: Vec<GroupRange>) -> NodeNetwork {
 }
 
 fn routing_for(network: &NodeNetwork) -> ReturnRouting {
-    ReturnRouting::for_network(network, &GroupIndex::default(), ServiceProxy::KubeProxy)
+    routing_with(network, ServiceProxy::KubeProxy, &CalicoAddresses::default())
+}
+
+fn routing_with(network: &NodeNetwork, proxy: ServiceProxy, calico: &CalicoAddresses) -> ReturnRouting {
+    ReturnRouting::for_network(network, &GroupIndex::default(), proxy, calico)
 }
 
 fn range(link: u32, subnet: usize, hosts: [u8; 2], has_gateway: bool) -> GroupRange {
@@ -127,7 +131,7 @@ fn link_is_closed_in_the_families_that_the_node_does_not_use_there() {
     assert_eq!(closed(&on_link(1)), []);
     assert_eq!(closed(&on_link(3)), [V4, V6], "a link that is down");
     assert_eq!(
-        ReturnRouting::for_network(&on_link(2), &GroupIndex::default(), ServiceProxy::Cilium).closed_links,
+        routing_with(&on_link(2), ServiceProxy::Cilium, &CalicoAddresses::default()).closed_links,
         []
     );
 
@@ -235,5 +239,55 @@ fn advertising_another_links_prefix_opens_neither_link() {
     network.assigned_ranges.push(ipv6_range(3));
     for link in [2, 3] {
         assert_eq!(closed_families(&network, link), [Family::V4, Family::V6]);
+    }
+}
+
+#[test]
+fn calico_opens_only_ipv6_on_the_link_that_has_its_address() {
+    let mut network = advertised_network(range(2, 2, [10, 19], false));
+    network.assigned_ranges.push(ipv6_range(3));
+    let peers: BTreeSet<IpAddr> = ["fd00:2::8".parse().unwrap()].into();
+
+    for (own, is_opened) in [(None, false), (Some("fd00:1::9"), false), (Some("fd00:2::9"), true)] {
+        let own = own.map(|ip| ip.parse().unwrap());
+        let calico = CalicoAddresses {
+            own,
+            peers: peers.clone(),
+        };
+        let routing = routing_with(&network, ServiceProxy::KubeProxy, &calico);
+
+        assert_eq!(routing.closed_links.len(), 4);
+        for closed in &routing.closed_links {
+            let has_peers = is_opened && (closed.link, closed.family) == (2, Family::V6);
+            assert_eq!(closed.calico_peers.as_ref(), has_peers.then_some(&peers), "{closed:?}");
+        }
+        assert_eq!(routing.calico_link(), is_opened.then_some(2));
+    }
+}
+
+#[test]
+fn only_link_without_any_ipv4_address_needs_a_gateway_for_rp_filter() {
+    type Edit = fn(&mut NodeNetwork);
+    let rows: [(&str, Edit, bool, bool); 5] = [
+        ("hidden", |_| {}, false, true),
+        ("visible VIP", |_| {}, true, false),
+        (
+            "gateway",
+            |it| it.assigned_ranges = vec![range(2, 2, [10, 19], true)],
+            false,
+            false,
+        ),
+        ("default route", |it| it.kernel.default_routes[0].link = 2, false, false),
+        ("node address", |it| it.kernel.addresses[0].link = 2, false, false),
+    ];
+    for (name, edit, has_visible_vip, expected) in rows {
+        let mut network = network_with(vec![range(2, 2, [10, 19], false)]);
+        edit(&mut network);
+        let route = &routing_for(&network).routes[0];
+        assert_eq!(
+            route.needs_gateway_for_rp_filter(&network.kernel, || has_visible_vip),
+            expected,
+            "{name}"
+        );
     }
 }

@@ -9,6 +9,7 @@ use crds::Family;
 use crds::lbnodeagent::CALICO_DUMMY_INTERFACE;
 use crds::store::Store;
 use daemon::{ApiError, WatchStatus};
+use dataplane::return_routing::CalicoAddresses;
 use decisions::Uptime;
 use decisions::placement::calico::{
     self, CalicoDaemonSet, CalicoDecision, CalicoInput, CalicoRead, CalicoSettings, Ipv4Detection,
@@ -182,6 +183,15 @@ pub(crate) fn review_refusals(ctx: &Context, decision: &PlacementDecision, effec
     let mut placements = decision.plan.placements.values();
     if decision.scope != ReconcileScope::All && placements.any(|it| *it == Placement::Unannounced(refused)) {
         effects.requeue_all(ctx.now.uptime + RETRY_DELAY);
+    }
+}
+
+/// Returns the IPv6 addresses that Calico has recorded on all Nodes.
+pub(crate) fn ipv6_addresses(ctx: &Context) -> CalicoAddresses {
+    let peers = ctx.peers.keys().flat_map(|name| calico_ips(ctx, name));
+    CalicoAddresses {
+        own: calico_ips(ctx, ctx.node_name()).find(IpAddr::is_ipv6),
+        peers: peers.filter(IpAddr::is_ipv6).collect(),
     }
 }
 

@@ -9,12 +9,14 @@ use dataplane::return_routing::arp_check::UnnumberedSubnet;
 use dataplane::return_routing::{MAX_TABLES, ReturnRoute, ReturnRouting};
 use dataplane::table_writer::{TableWriter, WriteMode};
 use decisions::placement::node_problem::ServiceProxy;
+use decisions::placement::plan::Placement;
 use decisions::placement::reconcile_scope::LinkAddress;
-use linux::kernel::{AddressChange, AddressChangeResult};
+use linux::kernel::{AddressChange, AddressChangeResult, KernelSnapshot};
 use linux::neighbor::AnnounceTarget;
 use linux::reannounce::AnnouncedVips;
 
 use crate::agent::context::Context;
+use crate::agent::vips::planner::VipPlanner;
 
 #[derive(Debug, Default)]
 pub(crate) struct ReturnRoutingController {
@@ -85,8 +87,43 @@ impl ReturnRoutingController {
         subnets.collect()
     }
 
-    pub(crate) fn problems(&self, ctx: &Context, announced: &AnnouncedVips, proxy: ServiceProxy) -> Vec<NodeProblem> {
-        ProblemReason::ReplyRouting.with_messages(self.describe_fault(ctx, announced, proxy))
+    pub(crate) fn problems(
+        &self,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
+        vips: &VipPlanner,
+        proxy: ServiceProxy,
+    ) -> Vec<NodeProblem> {
+        let fault = self.describe_fault(ctx, vips.local_vips(), proxy);
+        let fault = fault.or_else(|| self.describe_missing_gateway(ctx, kernel, vips));
+
+        let mut problems = ProblemReason::ReplyRouting.with_messages(fault);
+        problems.extend(ProblemReason::OpenPorts.with_messages(self.describe_calico_link(kernel)));
+        problems
+    }
+
+    fn describe_calico_link(&self, kernel: &KernelSnapshot) -> Option<String> {
+        let interface = &kernel.link(self.routing.as_ref()?.calico_link()?)?.name;
+        Some(format!(
+            "{interface} isn't isolated, because Calico uses its autoconfigured address for the IPv6 Pod network. \
+             Hosts there can reach Pods, Services and other networks, and this node's ports with a forged source IP. \
+             Set Calico's IPv6 autodetection method to kubernetes-internal-ip"
+        ))
+    }
+
+    fn describe_missing_gateway(&self, ctx: &Context, kernel: &KernelSnapshot, vips: &VipPlanner) -> Option<String> {
+        let has_visible_vip = |link: u32| {
+            let mut placed = vips.plan().placements.values().filter_map(Placement::announced);
+            placed.any(|vip| vip.address.ip.is_ipv4() && vip.kernel_address().link == link)
+        };
+        let ReturnRoute { subnet, interface, .. } = self.routes_in_use(vips.local_vips()).find(|route| {
+            ctx.job_results.link_sysctls.filtering_sources.contains(&route.link)
+                && route.needs_gateway_for_rp_filter(kernel, || has_visible_vip(route.link))
+        })?;
+        Some(format!(
+            "rp_filter drops all clients outside {subnet}, because its VIPs are hidden and {interface} has no IPv4 \
+             address. Set gateway in the ServiceGroup, or set the sysctl rp_filter of all and of {interface} to 0"
+        ))
     }
 
     fn describe_fault(&self, ctx: &Context, announced: &AnnouncedVips, proxy: ServiceProxy) -> Option<String> {
@@ -115,7 +152,7 @@ impl ReturnRoutingController {
                      and gateway from the ServiceGroup"
                 ));
             }
-            if is_unnumbered_ipv4(route) && ctx.job_results.links_ignoring_arp.contains(&route.link) {
+            if is_unnumbered_ipv4(route) && ctx.job_results.link_sysctls.ignoring_arp.contains(&route.link) {
                 return Some(format!(
                     "arp_ignore keeps the kernel from answering ARP on {interface}, so clients do not find the \
                      addresses in {subnet}. Set the sysctl arp_ignore of all and of {interface} to 0 or 1"

@@ -10,6 +10,7 @@ use dataplane::dsr::DsrCheckResult;
 use dataplane::dsr::counters::{CounterValues, FlowCounter};
 use dataplane::dsr::health::ProbeFault;
 use dataplane::owned_table::TableFingerprint;
+use dataplane::return_routing::arp_check::LinkSysctls;
 use dataplane::table_change::TableChange;
 use dataplane::table_writer::WriteOutcome;
 use decisions::Uptime;
@@ -425,7 +426,7 @@ impl Simulation {
                     has_host_ports: Some(false),
                 }
             }
-            Job::CheckArp(..) => JobResult::LinksIgnoringArp([].into()),
+            Job::CheckArp(..) => JobResult::LinkSysctls(LinkSysctls::default()),
             Job::ProbeApiServer => JobResult::ApiServer(self.reaches_api(node)),
             Job::CheckGateways(mut gateways, _) => {
                 gateways.retain(|(_, ip)| {
