@@ -98,7 +98,8 @@ fn annotation_ranges(service: &Service) -> Vec<&str> {
 /// Where a Service lists its source ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub enum RangeOrigin {
-    /// kube-proxy enforces the field. The port filter repeats the check where a host port could bypass it.
+    /// kube-proxy enforces the field. The port filter repeats the check where a host port or `externalIPs` could
+    /// bypass it.
     #[strum(serialize = "spec.loadBalancerSourceRanges")]
     Field,
     /// Only the port filter enforces the annotation.

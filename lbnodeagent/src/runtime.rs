@@ -17,7 +17,7 @@ use daemon::{
 use dataplane::dsr::DsrCheckResult;
 use dataplane::dsr::health::HopProbe;
 use dataplane::health_prober::HealthProber;
-use dataplane::port_filter::drop_counter::DropCounter;
+use dataplane::port_filter::writer::PortFilterWriter;
 use dataplane::return_routing::{arp_check, gateway_check};
 use dataplane::table_change::{TableChange, read_fingerprint};
 use dataplane::table_writer::WriteOutcome;
@@ -139,12 +139,13 @@ async fn run_event_loop(
         peers: watch::Sender::default(),
         announced_vips: watch::Sender::default(),
         status_write: None,
-        port_filter_drops: DropCounter::new(metrics.port_filter_drops.clone()),
+        port_filter: PortFilterWriter::new(metrics.port_filter_drops.clone()),
         traffic: TrafficThread::start(&settings.node, settings.count_traffic, &traffic),
     };
 
     host.spawn_input_sources();
     tokio::spawn(host_ports::keep_services_first());
+    tokio::spawn(host.port_filter.clone().keep_lease(host.announcer.clone()));
     let mut join_loop = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
 
     let gossip_metrics = metrics.gossip.clone();
@@ -303,7 +304,7 @@ struct LinuxHost<'a> {
     inputs: mpsc::UnboundedSender<AgentInput>,
     /// The task that is performing the latest LBNode write.
     status_write: Option<JoinHandle<()>>,
-    port_filter_drops: DropCounter,
+    port_filter: PortFilterWriter,
     traffic: TrafficThread,
 }
 
@@ -356,7 +357,7 @@ impl HostOperations for LinuxHost<'_> {
     }
 
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome {
-        write_table(change, self.port_filter_drops.clone()).await
+        write_table(change, self.port_filter.clone()).await
     }
 
     async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AddressChangeResult> {
@@ -561,7 +562,7 @@ impl LinuxHost<'_> {
         let client = self.client.clone();
         let settings = self.settings.clone();
         let announcer = self.announcer.clone();
-        let drops = self.port_filter_drops.clone();
+        let port_filter = self.port_filter.clone();
         let is_write = matches!(job, Job::WriteLbNode(..));
         // Wait for the previous write, so that it can't overwrite a stopping agent's final status.
         let previous_write = self.status_write.take_if(|_| is_write);
@@ -570,7 +571,7 @@ impl LinuxHost<'_> {
             if let Some(previous_write) = previous_write {
                 let _ = previous_write.await;
             }
-            AgentInput::JobDone(run_job(job, &client, &settings, &announcer, drops).await)
+            AgentInput::JobDone(run_job(job, &client, &settings, &announcer, port_filter).await)
         });
         if is_write {
             self.status_write = Some(task);
@@ -594,7 +595,7 @@ async fn run_job(
     client: &Client,
     settings: &AgentSettings,
     announcer: &NeighborAnnouncer,
-    drops: DropCounter,
+    port_filter: PortFilterWriter,
 ) -> JobResult {
     let host = settings.host;
     match job {
@@ -604,11 +605,11 @@ async fn run_job(
             JobResult::LbNode(write_status(client, namespace, node, node_uid.as_deref(), &status, key).await)
         }
         Job::ProbeSuspect(name, suspect) => JobResult::Suspect(name, suspect, probe_host(suspect.address).await),
-        Job::WriteTable(change) => JobResult::TableWritten(change.table(), write_table(change, drops).await),
+        Job::WriteTable(change) => JobResult::TableWritten(change.table(), write_table(change, port_filter).await),
         Job::CheckTables(mut tables, probes) => {
             let forwarding = OptionFuture::from(probes.map(|probes| check_dsr(announcer, probes))).await;
             let read = spawn_blocking(move || {
-                drops.update_metric();
+                port_filter.update_drop_metric();
                 // Ignore tables that can't be read, because a failed dump doesn't prove that a table is gone.
                 tables.retain(|(table, expected)| read_fingerprint(*table).is_ok_and(|actual| actual != *expected));
                 (tables, kube_proxy::has_kernel_rules(host), host_ports::has_host_ports())
@@ -668,7 +669,7 @@ async fn check_dsr(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) -> DsrC
 }
 
 /// Writes an nftables table on a blocking thread, so that gossip isn't held up.
-async fn write_table(change: TableChange, drops: DropCounter) -> WriteOutcome {
-    let outcome = spawn_blocking(move || change.apply(&drops)).await;
+async fn write_table(change: TableChange, port_filter: PortFilterWriter) -> WriteOutcome {
+    let outcome = spawn_blocking(move || change.apply(&port_filter)).await;
     outcome.unwrap_or_else(|error| WriteOutcome::Refused(error.into()))
 }

@@ -4,11 +4,12 @@
 //! reachable through it. [`PortFilterPlanner`] computes the table's content, and [`nft`] defines its rules.
 //!
 //! The filter also *closes* a Service's ports to outside clients, if its source ranges leave out the VIP's IP family.
-//! The filter enforces the source ranges annotation, which kube-proxy ignores. See [`crds::source_ranges`].
+//! The filter enforces the source ranges that kube-proxy ignores: the annotation, and the field if a Service lists its
+//! own VIP in `externalIPs`. See [`crds::source_ranges`].
 //!
 //! kube-proxy denies a connection by leaving it untranslated and dropping it later, so a [host port](crate::host_ports)
 //! can take it in between. On a node with host ports, the filter therefore also enforces `loadBalancerSourceRanges`,
-//! and refuses connections to ports without endpoints.
+//! and refuses connections to ports without endpoints while its [`lease`] is valid.
 //!
 //! Every node filters all VIPs, including those that other nodes own, so that a failover doesn't have to wait for a
 //! table update.
@@ -16,18 +17,20 @@
 pub mod client_links;
 pub mod drop_counter;
 pub mod external_ips;
+mod flush_guard;
+pub mod lease;
 pub mod nft;
 pub(crate) mod port_blocks;
 pub mod range_lists;
 #[cfg(test)]
 mod tests;
 pub mod unserved_ports;
+pub mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
-use crds::source_ranges::RangeOrigin;
 use ipnet::IpNet;
 
 use self::port_blocks::{PortBlock, PortCover};
@@ -66,10 +69,19 @@ pub struct VipFilter {
 /// One Service's source ranges on a VIP.
 #[derive(Clone, Debug)]
 pub struct PortRestriction {
-    pub origin: RangeOrigin,
+    pub check: RangeCheck,
     pub ports: Vec<Port>,
     /// The networks in the VIP's IP family from which outside clients may connect.
     pub networks: Vec<IpNet>,
+}
+
+/// Whether anything but the filter enforces a list of source ranges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RangeCheck {
+    /// kube-proxy may admit every client.
+    Sole,
+    /// The filter repeats kube-proxy's check, because a host port could bypass it.
+    Repeated,
 }
 
 /// One of a VIP's set elements.
@@ -85,7 +97,7 @@ pub enum VipElement {
     Open(PortBlock),
     Closed(PortBlock),
     /// Drops new connections from outside clients that aren't in the list. A block has only one list.
-    Restricted(PortBlock, RangeListId, RangeOrigin),
+    Restricted(PortBlock, RangeListId, RangeCheck),
     Unserved(PortBlock),
 }
 
@@ -168,7 +180,7 @@ pub struct PortFilterPlanner {
     /// The VIPs whose ports were rounded up to larger blocks.
     rounded_vips: BTreeSet<IpAddr>,
     range_lists: RangeListIndex,
-    /// The VIPs on which the source ranges annotation admits fewer clients than it lists, for lack of room.
+    /// The VIPs on which a [`RangeCheck::Sole`] admits fewer clients than its Service lists, for lack of room.
     truncated_vips: BTreeSet<IpAddr>,
     /// Whether any VIP has had a `Restricted` or `Unserved` element. This stays true, or the table would be replaced
     /// whenever a Service gets its first Pod.
@@ -235,21 +247,16 @@ impl PortFilterPlanner {
 
     /// Returns a VIP's `Restricted` elements, of which there are at most `room`.
     ///
-    /// If a field's ranges don't fit, they are left to kube-proxy. An annotation has no such backup, so it keeps only
+    /// If a repeated check doesn't fit, it is left to kube-proxy. A sole check has no such backup, so it keeps only
     /// its first ranges, and ports that don't fit are added to the policy's `closed_ports`.
     fn plan_restrictions(&mut self, vip: IpAddr, policy: &mut VipFilter, room: usize) -> Vec<VipElement> {
         let family = Family::of(vip);
         let mut restrictions = std::mem::take(&mut policy.restrictions);
-        restrictions.sort_by_key(|restriction| restriction.origin != RangeOrigin::Annotation);
+        restrictions.sort_by_key(|restriction| restriction.check);
         self.truncated_vips.remove(&vip);
 
         let mut restricted = BTreeMap::new();
-        for PortRestriction {
-            origin,
-            ports,
-            networks,
-        } in restrictions
-        {
+        for PortRestriction { check, ports, networks } in restrictions {
             let mut blocks = PortCover::new(ports.iter().copied(), usize::MAX).blocks;
             blocks.retain(|block| !restricted.contains_key(block));
             if blocks.is_empty() {
@@ -259,7 +266,7 @@ impl PortFilterPlanner {
             let has_room = restricted.len() + blocks.len() <= room;
             let mut insert = |networks| has_room.then(|| self.range_lists.insert(family, networks))?;
             let mut list = insert(&networks);
-            if list.is_none() && origin == RangeOrigin::Annotation {
+            if list.is_none() && check == RangeCheck::Sole {
                 list = networks.get(..GUARANTEED_RANGES).and_then(insert);
                 self.truncated_vips.insert(vip);
                 if list.is_none() {
@@ -268,7 +275,7 @@ impl PortFilterPlanner {
             }
 
             if let Some(list) = list {
-                let to_entry = |block| (block, VipElement::Restricted(block, list, origin));
+                let to_entry = |block| (block, VipElement::Restricted(block, list, check));
                 restricted.extend(blocks.into_iter().map(to_entry));
             }
         }
@@ -309,18 +316,14 @@ impl PortFilterPlanner {
     /// Stops filtering all VIPs, but keeps the ports closed that kube-proxy would open to everyone. Host ports need no
     /// protection, because they only match the node's addresses.
     pub fn keep_only_closed_ports(&mut self) {
-        let is_kept = |it: &VipElement| {
-            matches!(
-                it,
-                VipElement::Closed(_) | VipElement::Restricted(.., RangeOrigin::Annotation)
-            )
-        };
+        let is_kept =
+            |it: &VipElement| matches!(it, VipElement::Closed(_) | VipElement::Restricted(.., RangeCheck::Sole));
         for (vip, elements) in self.vips.clone() {
             self.set_elements(vip, elements.into_iter().filter(is_kept).collect());
         }
     }
 
-    /// Whether the table had no room for all that a source ranges annotation admits on a VIP.
+    /// Whether the table had no room for all that a [`RangeCheck::Sole`] admits on a VIP.
     pub fn has_truncated_ranges(&self, vip: IpAddr) -> bool {
         self.truncated_vips.contains(&vip)
     }

@@ -12,7 +12,7 @@ use crate::kube_proxy::masquerade_mark;
 use crate::owned_table::{OwnedTable, TableFingerprint};
 use crate::pod_bypass::table_updates::BypassTableUpdate;
 use crate::port_filter::FilterChange;
-use crate::port_filter::drop_counter::DropCounter;
+use crate::port_filter::writer::PortFilterWriter;
 use crate::return_routing::{ReturnRouting, RoutingSettings};
 use crate::table_writer::WriteOutcome;
 use crate::{dsr, return_routing};
@@ -43,7 +43,7 @@ impl TableChange {
     }
 
     /// Applies the change to the kernel, which blocks for a few milliseconds.
-    pub fn apply(self, drops: &DropCounter) -> WriteOutcome {
+    pub fn apply(self, port_filter: &PortFilterWriter) -> WriteOutcome {
         let table = self.table();
         let timeout = table.element_timeout();
 
@@ -57,7 +57,7 @@ impl TableChange {
                 let result = dsr::nft::apply(&update, masquerade_mark, timeout);
                 result.map(|()| Some(update.families).filter(|_| !has_same_families))
             }
-            Self::Ports(change) => drops.apply_change(&change).map(|()| change.replaced_families()),
+            Self::Ports(change) => port_filter.apply(&change).map(|()| change.replaced_families()),
             Self::Bypass(update) => update.apply(timeout).map(Some),
             Self::ReturnRouting(routing, settings) => routing.apply(settings).map(Some),
             // This also runs on kernels that can't list tables, so the result isn't verified.

@@ -10,17 +10,24 @@ mod common;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 use common::{NeighborHost, addr, create_veth_pair, find_link, in_namespace, ip, run_nft};
-use crds::source_ranges::RangeOrigin;
 use dataplane::owned_table::OwnedTable;
 use dataplane::port_filter::drop_counter::DropCounter;
+use dataplane::port_filter::lease::LEASE_TIMEOUT;
 use dataplane::port_filter::nft::apply;
+use dataplane::port_filter::writer::PortFilterWriter;
 use dataplane::port_filter::{
-    FilterChange, FilterElements, PortFilterPlanner, PortRestriction, TrafficSources, VipElement, VipFilter,
+    FilterChange, FilterElements, PortFilterPlanner, PortRestriction, RangeCheck, TrafficSources, VipElement, VipFilter,
 };
+use dataplane::return_routing::{CalicoAddresses, ReturnRouting, RoutingSettings};
 use dataplane::table_writer::WriteMode;
+use decisions::placement::node_network::{GroupRange, NodeNetwork};
+use decisions::placement::node_problem::ServiceProxy;
+use decisions::placement::plan::GroupIndex;
+use linux::kernel::KernelClient;
 use linux::neighbor::NeighborAnnouncer;
 use linux::neighbor::frame::internet_checksum;
 use prometheus_client::metrics::counter::Counter;
@@ -227,7 +234,7 @@ fn source_ranges_drop_only_new_flows_from_other_outside_clients() {
             let mut filter = PortFilterPlanner::default();
             let mut set = |networks: &[&str], nodes: &[IpAddr], links: &[u32]| {
                 let restriction = PortRestriction {
-                    origin: RangeOrigin::Annotation,
+                    check: RangeCheck::Sole,
                     ports: (4_096..8_192)
                         .map(|port| (6, port))
                         .chain([(6, 80), (17, 80)])
@@ -440,4 +447,188 @@ fn own_connection_is_refused_until_proxy_has_its_rule() {
             connect().unwrap();
         }
     });
+}
+
+/// Sends a datagram from the client, and returns the error that it gets instead of a reply.
+fn datagram_error(client: &NeighborHost, vip: &str, port: u16) -> ErrorKind {
+    let socket = client.run(|| UdpSocket::bind("[::]:0")).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    socket.connect((vip, port)).unwrap();
+    socket.send(b"?").unwrap();
+    socket.recv(&mut [0]).unwrap_err().kind()
+}
+
+/// A table in which TCP and UDP port 53 of the VIPs have no endpoints.
+fn unserved_table(vips: [&str; 2]) -> FilterChange {
+    let mut filter = PortFilterPlanner::default();
+    for vip in vips {
+        let policy = VipFilter {
+            unserved_ports: vec![(6, 53), (17, 53)],
+            ..VipFilter::default()
+        };
+        filter.set_policy(addr(vip), policy);
+    }
+    filter.next_change(WriteMode::Replace).unwrap()
+}
+
+#[test]
+fn port_without_endpoints_is_refused_only_while_its_writer_runs() {
+    in_namespace(async || {
+        let client = add_vips_and_client();
+        let _host_port = (
+            TcpListener::bind("[::]:53").unwrap(),
+            UdpSocket::bind("[::]:53").unwrap(),
+        );
+        let socket = Arc::new(NeighborAnnouncer::open().unwrap());
+        let run_past_timeout = async |writer: &PortFilterWriter| {
+            let renewals = writer.clone().keep_lease(socket.clone());
+            tokio::time::timeout(LEASE_TIMEOUT + Duration::from_millis(200), renewals)
+                .await
+                .unwrap_err();
+        };
+
+        let writer = PortFilterWriter::new(Counter::default());
+        writer.apply(&unserved_table(LINK_VIPS)).unwrap();
+        for vip in LINK_VIPS {
+            run_past_timeout(&writer).await;
+            assert_connects(&client, vip, 53, Err(ErrorKind::ConnectionRefused));
+            assert_eq!(datagram_error(&client, vip, 53), ErrorKind::ConnectionRefused, "{vip}");
+            TcpStream::connect((vip, 53)).unwrap_err();
+        }
+        run_nft(&format!("flush ruleset\n{}", run_nft("list ruleset")));
+
+        // The next agent hasn't read the endpoints yet.
+        drop(writer);
+        run_past_timeout(&PortFilterWriter::new(Counter::default())).await;
+        for vip in LINK_VIPS {
+            assert_connects(&client, vip, 53, Ok(()));
+            TcpStream::connect((vip, 53)).unwrap();
+        }
+    });
+}
+
+#[test]
+fn refusal_leaves_through_the_link_of_its_range() {
+    in_namespace(async || {
+        create_veth_pair();
+        let client = NeighborHost::new();
+        ip("address flush dev eth0 scope global");
+        ip("link add uplink up type veth peer name nowhere");
+        ip("link set nowhere up");
+        for family in ["-4", "-6"] {
+            ip(&format!("{family} route add default dev uplink"));
+        }
+
+        let mut network = NodeNetwork::from(KernelClient::connect().unwrap().snapshot().await.unwrap());
+        for (vip, subnet) in LINK_VIPS.into_iter().zip(["10.31.0.0/16", "2001:db8::/64"]) {
+            common::add_usable_address(vip, "eth0");
+            network.assigned_ranges.push(GroupRange {
+                range: format!("{vip}-{vip}").parse().unwrap(),
+                link: find_link("eth0").await.index,
+                subnet: subnet.parse().unwrap(),
+                is_numbered: false,
+                gateway: None,
+            });
+        }
+        let (groups, calico) = (GroupIndex::default(), CalicoAddresses::default());
+        let routing = ReturnRouting::for_network(&network, &groups, ServiceProxy::KubeProxy, &calico);
+        routing.apply(RoutingSettings::DEFAULT).unwrap();
+
+        let _host_port = (
+            TcpListener::bind("[::]:53").unwrap(),
+            UdpSocket::bind("[::]:53").unwrap(),
+        );
+        for vip in LINK_VIPS {
+            apply(&FilterChange::Replace(FilterElements::default())).unwrap();
+            assert_connects(&client, vip, 53, Ok(()));
+            apply(&unserved_table(LINK_VIPS)).unwrap();
+            assert_connects(&client, vip, 53, Err(ErrorKind::ConnectionRefused));
+            assert_eq!(datagram_error(&client, vip, 53), ErrorKind::ConnectionRefused, "{vip}");
+        }
+    });
+}
+
+#[test]
+fn ruleset_flush_opens_no_port_and_saved_ruleset_loads() {
+    in_namespace(async || {
+        let client = add_vips_and_client();
+        let _servers = [22, 80, 81, 7_934].map(|port| TcpListener::bind(("::", port)).unwrap());
+        let writer = PortFilterWriter::new(Counter::default());
+        let mut filter = PortFilterPlanner::default();
+        let nodes = ["10.31.0.2", "2001:db8::2"].map(addr).into();
+        filter.set_sources(TrafficSources {
+            nodes,
+            ..TrafficSources::default()
+        });
+        let mut write = |mode, port, is_unproxied| {
+            for vip in LINK_VIPS {
+                let policy = VipFilter {
+                    is_filtered: true,
+                    is_unproxied,
+                    service_ports: vec![(6, port)],
+                    ..VipFilter::default()
+                };
+                filter.set_policy(addr(vip), policy);
+            }
+            writer.apply(&filter.next_change(mode).unwrap())
+        };
+        let assert_open = |expected: &[u16]| {
+            for (vip, port) in LINK_VIPS
+                .into_iter()
+                .flat_map(|vip| [22, 80, 81, 7_934].map(|port| (vip, port)))
+            {
+                let result = if expected.contains(&port) {
+                    Ok(())
+                } else {
+                    Err(ErrorKind::TimedOut)
+                };
+                assert_connects(&client, vip, port, result);
+            }
+        };
+
+        write(WriteMode::Replace, 80, true).unwrap();
+        let saved = run_nft("list ruleset");
+        run_nft(&format!("flush ruleset\n{saved}"));
+        write(WriteMode::Replace, 80, true).unwrap();
+        write(WriteMode::Update, 81, true).unwrap();
+        run_nft("flush ruleset");
+        write(WriteMode::Update, 80, false).expect_err("the filter is gone");
+        if !has_owner_flag() {
+            return assert_open(&[22, 80, 81, 7_934]);
+        }
+        assert_open(&[81, 7_934]);
+        for vip in LINK_VIPS {
+            TcpStream::connect((vip, 22)).unwrap();
+            let ping = client.run(|| std::process::Command::new("ping").args(["-c1", "-W10", vip]).output());
+            assert!(ping.unwrap().status.success(), "{vip}");
+        }
+
+        // kube-proxy's rules can be back first. Port 22 is a NodePort now.
+        write(WriteMode::Replace, 80, false).unwrap();
+        run_nft("flush ruleset");
+        assert_open(&[7_934]);
+        run_nft(
+            "add table inet proxy; add chain inet proxy services { type nat hook prerouting priority -100; }; \
+             add rule inet proxy services tcp dport { 22, 80 } dnat ip to 10.31.0.1:81; \
+             add rule inet proxy services tcp dport { 22, 80 } dnat ip6 to [2001:db8::1]:81",
+        );
+        assert_open(&[80, 7_934]);
+
+        drop(writer);
+        // A child process of another test holds a copy of the socket until it calls `exec`.
+        for _ in 0..100 {
+            if run_nft("list tables") == "table inet proxy\n" {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        panic!("the guard outlasts its writer");
+    });
+}
+
+/// Whether the kernel is Linux 5.12 or later.
+fn has_owner_flag() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version: Vec<u32> = release.split('.').map_while(|part| part.parse().ok()).take(2).collect();
+    version >= vec![5, 12]
 }

@@ -171,16 +171,21 @@ impl NftBatch {
         self.bytes.extend(message);
     }
 
-    pub fn commit(mut self) -> io::Result<()> {
+    pub fn commit(self) -> io::Result<()> {
+        let socket = connect_netlink(NETLINK_NETFILTER)?;
+        let result = self.commit_on(&socket);
+        close_later(socket);
+        result
+    }
+
+    fn commit_on(mut self, socket: &Socket) -> io::Result<()> {
         self.push(NFNL_MSG_BATCH_END, 0, NFPROTO_UNSPEC, NFNL_SUBSYS_NFTABLES, &[]);
 
-        let socket = connect_netlink(NETLINK_NETFILTER)?;
         // The send buffer must hold the whole batch, plus the kernel's overhead.
         if self.bytes.len() > RECEIVE_BUFFER_BYTES {
             let size = 2 * self.bytes.len();
             // A process in a user namespace may not exceed `net.core.wmem_max`.
-            setsockopt(&socket, sockopt::SndBufForce, &size)
-                .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &size))?;
+            setsockopt(socket, sockopt::SndBufForce, &size).or_else(|_| setsockopt(socket, sockopt::SndBuf, &size))?;
         }
         socket.set_non_blocking(true)?;
         // Keep the kernel from echoing the failed message in each error.
@@ -189,8 +194,26 @@ impl NftBatch {
         socket
             .send(&self.bytes, 0)
             .map_err(|error| explain_send_error(error, self.bytes.len()))?;
-        let result = read_first_error(&socket);
-        close_later(socket);
+        read_first_error(socket)
+    }
+}
+
+/// The socket that owns the tables with the `owner` flag that it has created. No other socket can change them, a
+/// ruleset flush skips them, and the kernel deletes them when this socket is closed.
+#[derive(Debug)]
+pub struct OwnerSocket(Socket);
+
+impl OwnerSocket {
+    pub fn open() -> io::Result<Self> {
+        connect_netlink(NETLINK_NETFILTER).map(Self)
+    }
+
+    /// Commits a batch. After an error, the socket may still hold further errors from that batch, so this discards them.
+    pub fn commit(&self, batch: NftBatch) -> io::Result<()> {
+        let result = batch.commit_on(&self.0);
+        if result.is_err() && self.0.set_non_blocking(true).is_ok() {
+            while self.0.recv_from_full().is_ok() {}
+        }
         result
     }
 }

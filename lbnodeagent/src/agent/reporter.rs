@@ -213,7 +213,7 @@ impl NodeReporter {
 
             if matches!(placement, Placement::Local(_) | Placement::Routed(_)) {
                 for (key, service) in ctx.cluster.managed_services().services_with_vip(*ip) {
-                    for warning in port_filter.warnings(ctx, *ip, service) {
+                    for warning in port_filter.warnings(ctx, *ip, key, service) {
                         warn_service(key, *ip, warning);
                     }
                 }
@@ -263,7 +263,7 @@ impl NodeReporter {
                 return false;
             };
             if matches!(reason, Reason::NoSourceRange | Reason::PortFilterFull) {
-                let warnings = port_filter.warnings(ctx, ip, service);
+                let warnings = port_filter.warnings(ctx, ip, key, service);
                 return warnings.iter().any(|warning| warning.reason == reason);
             }
 

@@ -138,12 +138,13 @@ pub fn unenforced_ranges(node: &str) -> Notice {
     Notice::warning(Reason::NoSourceRange, format!("On node {node}: {explanation}"))
 }
 
-pub fn truncated_ranges(node: &str, ip: IpAddr) -> Notice {
-    let message = format!(
-        "The port filter of node {node} is full, so {ip} denies some clients that {} lists. Move the ranges to \
-         spec.loadBalancerSourceRanges",
-        source_ranges::LEGACY_ANNOTATION
-    );
+pub fn truncated_ranges(node: &str, ip: IpAddr, origin: RangeOrigin) -> Notice {
+    let fix = match origin {
+        RangeOrigin::Annotation => "Move the ranges to spec.loadBalancerSourceRanges",
+        RangeOrigin::Field => "Remove the address from spec.externalIPs",
+    };
+    let message =
+        format!("The port filter of node {node} is full, so {ip} denies some clients that {origin} lists. {fix}");
     Notice::warning(Reason::PortFilterFull, message)
 }
 

@@ -127,7 +127,7 @@ fn passes_firewall(socket: &NeighborAnnouncer, ip: IpAddr, mark: u32) -> Option<
 }
 
 /// Builds a SYN to send on the loopback interface. It carries no peer number, so it never leaves this node.
-pub(super) fn local_syn_frame(target: SocketAddr) -> Vec<u8> {
+pub(crate) fn local_syn_frame(target: SocketAddr) -> Vec<u8> {
     let packets = ProbePacketBuilder {
         source_port: FIRST_DYNAMIC_PORT,
         nonce: 0,

@@ -125,6 +125,11 @@ impl ExternalIpIndex {
             .flat_map(|service| service.ports.iter().copied())
     }
 
+    /// Whether a Service has an address among its `externalIPs`.
+    pub fn is_listed_by(&self, ip: IpAddr, service: &ServiceKey) -> bool {
+        self.services_by_ip.get(&ip).is_some_and(|keys| keys.contains(service))
+    }
+
     /// Applies a watch event for a Service that isn't a LoadBalancer. Returns the addresses whose ports may have
     /// changed.
     pub fn apply_non_lb_event(&mut self, event: &Event<ExternalIpService>) -> Vec<IpAddr> {

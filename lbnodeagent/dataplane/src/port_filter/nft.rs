@@ -29,7 +29,7 @@
 //!     }
 //!     chain refuse {
 //!         meta l4proto tcp reject with tcp reset
-//!         drop
+//!         reject
 //!     }
 //!     chain input {
 //!         type filter hook input priority 200; policy accept;
@@ -57,11 +57,13 @@
 //!         type filter hook prerouting priority -115; policy accept;
 //!         ct status confirmed accept
 //!         iif @client-links ip saddr != @nodes ip daddr . meta l4proto . th dport vmap @restricted
+//!         meta protocol != @lease accept
 //!         ip daddr . meta l4proto . th dport @unserved fib daddr type local goto refuse
 //!     }
 //!     chain own-clients {
 //!         type filter hook output priority -115; policy accept;
 //!         ct status confirmed accept
+//!         meta protocol != @lease accept
 //!         ip daddr . meta l4proto . th dport @unserved fib daddr type local goto refuse
 //!     }
 //!     chain ranges-0 {
@@ -72,7 +74,7 @@
 //! ```
 //!
 //! Each port set has a sibling for each larger block size (see `port_blocks`), such as `ports-16`, and each rule
-//! that uses them is repeated for the siblings. No element expires, because a VIP can outlive its agent.
+//! that uses them is repeated for the siblings. Only the [`lease`] expires, because a VIP can outlive its agent.
 //!
 //! `prerouting` runs after connection tracking, but before any NAT or redirection, including the rules for node ports
 //! and host ports. The chain therefore sees the port that the client chose. It works equally with every kube-proxy
@@ -115,7 +117,7 @@ use liveness::gossip::GOSSIP_PORT;
 
 use super::port_blocks::{BLOCK_SIZES, PortBlock, port_mask};
 use super::range_lists::{RangeList, RangeListId};
-use super::{FilterChange, FilterElements, VipElement};
+use super::{FilterChange, FilterElements, VipElement, lease};
 use crate::owned_table::OwnedTable;
 
 const ADDRESSES_SET: &str = "addresses";
@@ -145,20 +147,20 @@ const OWN_CLIENTS_CHAIN: &str = "own-clients";
 
 type BlockSets = [&'static str; BLOCK_SIZES.len()];
 
-const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+pub(super) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// Runs after connection tracking (-200) and before `mangle` (-150).
-const FILTER_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -160);
+pub(super) const FILTER_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -160);
 /// Runs after DSR (-130) and the traffic counters (-120), so that they treat a connection as if kube-proxy had denied
 /// it, and before destination NAT (-100).
 const CLIENTS_PRIORITY: i32 = -115;
 /// Runs after destination NAT (-100).
 const TRANSLATED_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -90);
 /// Runs after IPVS has taken the packets that it serves. The IPVS hooks have priorities of up to 101.
-const INPUT_HOOK: ChainHook = ChainHook("filter", NF_INET_LOCAL_IN, 200);
+pub(super) const INPUT_HOOK: ChainHook = ChainHook("filter", NF_INET_LOCAL_IN, 200);
 
-/// The hooks in which the kernel can send a TCP reset. Elsewhere, the packet is dropped instead.
+/// The hooks in which the kernel can reject a packet. Elsewhere, the packet is dropped instead.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ResetSupport {
+pub(super) enum ResetSupport {
     AllHooks,
     /// Before Linux 5.9.
     InputOnly,
@@ -172,11 +174,19 @@ enum ResetSupport {
 /// If the process lacks the required privileges, or the kernel lacks a required `nf_tables` feature. An update can also
 /// fail if another program has changed the table.
 pub fn apply(change: &FilterChange) -> io::Result<()> {
-    let result = write_change(change, ResetSupport::AllHooks);
+    write_with_best_resets(change, |resets| write_change(change, resets))
+}
+
+/// Calls `write` with less and less [`ResetSupport`] until it succeeds. An update adds no such rules, so it is tried once.
+pub(super) fn write_with_best_resets(
+    change: &FilterChange,
+    write: impl Fn(ResetSupport) -> io::Result<()>,
+) -> io::Result<()> {
+    let result = write(ResetSupport::AllHooks);
     match change {
         FilterChange::Replace(_) => result
-            .or_else(|_| write_change(change, ResetSupport::InputOnly))
-            .or_else(|_| write_change(change, ResetSupport::None)),
+            .or_else(|_| write(ResetSupport::InputOnly))
+            .or_else(|_| write(ResetSupport::None)),
         FilterChange::Update { .. } => result,
     }
 }
@@ -234,11 +244,10 @@ fn create_table(table: NftTable, resets: ResetSupport, batch: &mut NftBatch) {
     table.add_table(batch);
 
     let address = table.address_type();
-    let addresses = [ADDRESSES_SET, NODES_SET, UNPROXIED_SET, ROUNDED_SET].map(|name| (name, address));
-    let ports = OPEN_SETS.into_iter().chain(CLOSED_SETS);
-    let sets = addresses
-        .into_iter()
-        .chain(ports.chain(UNSERVED_SETS).map(|name| (name, table.vip_port_type())))
+    let ports = CLOSED_SETS.into_iter().chain(UNSERVED_SETS);
+    let sets = open_port_sets(table)
+        .chain([(ROUNDED_SET, address)])
+        .chain(ports.map(|name| (name, table.vip_port_type())))
         .chain([(ENDPOINTS_SET, NftDataType::concat(&[address, address]))])
         .chain([(CLIENT_LINKS_SET, NftDataType::INTERFACE_INDEX)]);
     let maps = RESTRICTED_MAPS.map(|name| SetSpec::new(name, table.vip_port_type(), Some(NftDataType::VERDICT)));
@@ -247,20 +256,37 @@ fn create_table(table: NftTable, resets: ResetSupport, batch: &mut NftBatch) {
     }
 
     add_outside_chains(table, resets, batch);
-    add_prerouting_chain(table, batch);
-    add_input_chains(table, resets, batch);
+    let check_outside = sequence([is_from_outside(table), has_ct_state(CT_NEW), jump(FROM_OUTSIDE_CHAIN)]);
+    add_prerouting_chain(table, FILTER_HOOK, Some(check_outside), batch);
+    add_input_chains(table, INPUT_HOOK, resets, batch);
 }
 
-/// The rules are ordered so that the most common packets are accepted first.
-fn add_prerouting_chain(table: NftTable, batch: &mut NftBatch) {
+/// The names and key types of the sets that [`add_prerouting_chain`] and [`add_input_chains`] use.
+pub(super) fn open_port_sets(table: NftTable) -> impl Iterator<Item = (&'static str, NftDataType)> {
+    let addresses = [ADDRESSES_SET, NODES_SET, UNPROXIED_SET].map(|name| (name, table.address_type()));
+    addresses
+        .into_iter()
+        .chain(OPEN_SETS.map(|name| (name, table.vip_port_type())))
+}
+
+/// The rules are ordered so that the most common packets are accepted first. `first_check` is a rule for all packets
+/// that aren't part of an open connection.
+pub(super) fn add_prerouting_chain(
+    table: NftTable,
+    hook: ChainHook,
+    first_check: Option<NftExpr>,
+    batch: &mut NftBatch,
+) {
     let icmp = match table.family {
         Family::V4 => IPPROTO_ICMP,
         Family::V6 => IPPROTO_ICMPV6,
     };
-    table.add_chain(batch, PREROUTING_CHAIN, Some(FILTER_HOOK));
+    table.add_chain(batch, PREROUTING_CHAIN, Some(hook));
+    rules! { table, batch, PREROUTING_CHAIN; has_ct_state(CT_ESTABLISHED | CT_RELATED), accept_packet(); }
+    if let Some(rule) = first_check {
+        rules! { table, batch, PREROUTING_CHAIN; rule; }
+    }
     rules! { table, batch, PREROUTING_CHAIN;
-        has_ct_state(CT_ESTABLISHED | CT_RELATED), accept_packet();
-        is_from_outside(table), has_ct_state(CT_NEW), jump(FROM_OUTSIDE_CHAIN);
         table.load_destination(KEY_REG), is_not_in_set(ADDRESSES_SET), accept_packet();
     }
     for is_open in port_matches(table, OPEN_SETS) {
@@ -275,12 +301,16 @@ fn add_prerouting_chain(table: NftTable, batch: &mut NftBatch) {
 }
 
 fn add_outside_chains(table: NftTable, resets: ResetSupport, batch: &mut NftBatch) {
-    // A reset makes a dual-stack client try the other IP family at once.
+    // A rejection makes a client try its other IP family or its next DNS server at once.
     table.add_chain(batch, REFUSE_CHAIN, None);
     if resets == ResetSupport::AllHooks {
-        rules! { table, batch, REFUSE_CHAIN; is_protocol(IPPROTO_TCP), reject_with_tcp_reset(); }
+        rules! { table, batch, REFUSE_CHAIN;
+            is_protocol(IPPROTO_TCP), reject_with_tcp_reset();
+            reject_with_port_unreachable(table.family);
+        }
+    } else {
+        rules! { table, batch, REFUSE_CHAIN; drop_packet(); }
     }
-    rules! { table, batch, REFUSE_CHAIN; drop_packet(); }
 
     // An open UDP flow stays `new` until it gets a reply.
     table.add_chain(batch, FROM_OUTSIDE_CHAIN, None);
@@ -290,7 +320,7 @@ fn add_outside_chains(table: NftTable, resets: ResetSupport, batch: &mut NftBatc
     }
 }
 
-fn add_input_chains(table: NftTable, resets: ResetSupport, batch: &mut NftBatch) {
+pub(super) fn add_input_chains(table: NftTable, hook: ChainHook, resets: ResetSupport, batch: &mut NftBatch) {
     table.add_chain(batch, UNTRANSLATED_CHAIN, None);
     if resets != ResetSupport::None {
         rules! { table, batch, UNTRANSLATED_CHAIN;
@@ -299,7 +329,7 @@ fn add_input_chains(table: NftTable, resets: ResetSupport, batch: &mut NftBatch)
     }
     rules! { table, batch, UNTRANSLATED_CHAIN; rule_counter(), drop_packet(); }
 
-    table.add_chain(batch, INPUT_CHAIN, Some(INPUT_HOOK));
+    table.add_chain(batch, INPUT_CHAIN, Some(hook));
     rules! { table, batch, INPUT_CHAIN;
         table.load_destination(KEY_REG), is_not_in_set(ADDRESSES_SET), accept_packet();
         table.load_destination(KEY_REG), is_in_set(UNPROXIED_SET), accept_packet();
@@ -325,6 +355,7 @@ fn add_translated_chain(table: NftTable, batch: &mut NftBatch) {
 }
 
 fn add_client_chains(table: NftTable, batch: &mut NftBatch) {
+    lease::add_lease(table, batch);
     for (chain, hook) in [
         (CLIENTS_CHAIN, NF_INET_PRE_ROUTING),
         (OWN_CLIENTS_CHAIN, NF_INET_LOCAL_OUT),
@@ -338,6 +369,7 @@ fn add_client_chains(table: NftTable, batch: &mut NftBatch) {
         rules! { table, batch, CLIENTS_CHAIN; has_ct_state(CT_NEW), is_from_outside(table), check_source; }
     }
     for chain in [CLIENTS_CHAIN, OWN_CLIENTS_CHAIN] {
+        rules! { table, batch, chain; lease::is_expired(), accept_packet(); }
         for is_unserved in port_matches(table, UNSERVED_SETS) {
             rules! { table, batch, chain;
                 has_ct_state(CT_NEW), is_unserved, is_local_destination(), go_to(REFUSE_CHAIN);
@@ -400,7 +432,7 @@ fn port_lookups(table: NftTable, sets: BlockSets, lookup: fn(&str) -> NftExpr) -
 }
 
 /// Encodes one IP family's elements, grouped by set name.
-fn encode_elements(elements: &FilterElements, family: Family) -> Vec<(&'static str, LazyElements<'_>)> {
+pub(super) fn encode_elements(elements: &FilterElements, family: Family) -> Vec<(&'static str, LazyElements<'_>)> {
     let nodes = elements.nodes.iter().filter(move |ip| Family::of(**ip) == family);
     let links = elements.client_links.iter().filter(move |(other, _)| *other == family);
     let mut sets: Vec<(_, LazyElements<'_>)> = vec![

@@ -1,8 +1,8 @@
-use crds::source_ranges::RangeOrigin::{Annotation, Field};
 use kube::runtime::watcher::Event;
 use proptest::prelude::*;
 use serde_json::json;
 
+use super::RangeCheck::{Repeated, Sole};
 use super::external_ips::{ExternalIpIndex, ExternalIpService};
 use super::*;
 
@@ -136,12 +136,12 @@ fn closed_ports_outlast_the_filter() {
 
 /// Admits one address for each of `clients`.
 fn restriction(
-    origin: RangeOrigin,
+    check: RangeCheck,
     ports: impl IntoIterator<Item = u16>,
     clients: std::ops::Range<u16>,
 ) -> PortRestriction {
     PortRestriction {
-        origin,
+        check,
         ports: tcp_ports(ports),
         networks: clients.map(|client| vip(client).into()).collect(),
     }
@@ -155,7 +155,7 @@ fn restricted(restrictions: impl Into<Vec<PortRestriction>>) -> VipFilter {
 }
 
 #[test]
-fn full_table_narrows_annotations_and_leaves_fields_to_kube_proxy() {
+fn full_table_narrows_sole_checks_and_leaves_repeated_ones_to_kube_proxy() {
     let mut filter = PortFilterPlanner::default();
     let admitted = |filter: &PortFilterPlanner, number| {
         let id = filter
@@ -166,42 +166,36 @@ fn full_table_narrows_annotations_and_leaves_fields_to_kube_proxy() {
         Some(list.networks.len())
     };
     for number in 0..66 {
-        filter.set_policy(
-            vip(number),
-            restricted([restriction(Annotation, [80], number..number + 256)]),
-        );
+        filter.set_policy(vip(number), restricted([restriction(Sole, [80], number..number + 256)]));
     }
 
-    for (number, origin, clients, expected) in [
-        (100, Annotation, 0..256, Some(256)),
-        (101, Annotation, 1_000..1_256, Some(GUARANTEED_RANGES)),
-        (102, Field, 1_000..1_256, None),
-        (103, Field, 2_000..2_008, Some(8)),
+    for (number, check, clients, expected) in [
+        (100, Sole, 0..256, Some(256)),
+        (101, Sole, 1_000..1_256, Some(GUARANTEED_RANGES)),
+        (102, Repeated, 1_000..1_256, None),
+        (103, Repeated, 2_000..2_008, Some(8)),
     ] {
-        filter.set_policy(vip(number), restricted([restriction(origin, [80], clients)]));
+        filter.set_policy(vip(number), restricted([restriction(check, [80], clients)]));
         assert_eq!(admitted(&filter, number), expected, "{number}");
         assert_eq!(filter.has_truncated_ranges(vip(number)), number == 101);
     }
 
     filter.retain_vips(|other| other != vip(1));
-    filter.set_policy(vip(101), restricted([restriction(Annotation, [80], 1_000..1_256)]));
+    filter.set_policy(vip(101), restricted([restriction(Sole, [80], 1_000..1_256)]));
     assert!(admitted(&filter, 101) == Some(256) && !filter.has_truncated_ranges(vip(101)));
 
     for number in 200..203 {
         filter.set_policy(vip(number), filtered((1..60_000).step_by(2)));
     }
-    filter.set_policy(
-        vip(203),
-        restricted([restriction(Annotation, (1..60_000).step_by(2), 0..1)]),
-    );
+    filter.set_policy(vip(203), restricted([restriction(Sole, (1..60_000).step_by(2), 0..1)]));
     let elements = filter.elements_of(vip(203));
     assert!(!elements.is_empty() && elements.iter().all(|it| matches!(it, VipElement::Closed(_))));
 }
 
 #[test]
-fn only_annotated_ranges_outlast_the_filter() {
+fn only_sole_checks_outlast_the_filter() {
     let mut filter = PortFilterPlanner::default();
-    let mut policy = restricted([restriction(Field, [80, 81], 0..1), restriction(Annotation, [81], 0..2)]);
+    let mut policy = restricted([restriction(Repeated, [80, 81], 0..1), restriction(Sole, [81], 0..2)]);
     policy.unserved_ports = tcp_ports([82]);
     filter.set_policy(vip(1), policy);
     assert_eq!(filter.elements_of(vip(1)).len(), 3, "port 81 has only one list");
@@ -209,7 +203,7 @@ fn only_annotated_ranges_outlast_the_filter() {
     filter.keep_only_closed_ports();
     assert_eq!(
         filter.elements().vips,
-        [(vip(1), VipElement::Restricted((6, 81).into(), 0, Annotation))]
+        [(vip(1), VipElement::Restricted((6, 81).into(), 0, Sole))]
     );
 }
 
@@ -284,7 +278,7 @@ proptest! {
                     is_filtered,
                     is_unproxied,
                     closed_ports: tcp_ports(ports.iter().copied().filter(|_| is_closed)),
-                    restrictions: ports.iter().map(|port| restriction(Annotation, [*port], 0..ports[0])).collect(),
+                    restrictions: ports.iter().map(|port| restriction(Sole, [*port], 0..ports[0])).collect(),
                     unserved_ports: tcp_ports(ports.iter().copied().skip(2)),
                     service_ports: tcp_ports(ports),
                     external_ports: tcp_ports([2]),

@@ -612,6 +612,13 @@ pub fn reject_with_tcp_reset() -> NftExpr {
     NftExpr::new("reject", &[reject_type, bytes_attr(NFTA_REJECT_ICMP_CODE, &[0])])
 }
 
+pub fn reject_with_port_unreachable(family: Family) -> NftExpr {
+    // The codes are from RFC 792 and RFC 4443.
+    let code = if family == Family::V4 { 3 } else { 4 };
+    let reject_type = be32_attr(NFTA_REJECT_TYPE, NFT_REJECT_ICMP_UNREACH);
+    NftExpr::new("reject", &[reject_type, bytes_attr(NFTA_REJECT_ICMP_CODE, &[code])])
+}
+
 pub(super) fn verdict_attr(code: i32, chain: Option<&str>) -> NetlinkAttr {
     let mut attrs = vec![be32_attr(NFTA_VERDICT_CODE, code.cast_unsigned())];
     attrs.extend(chain.map(|chain| string_attr(NFTA_VERDICT_CHAIN, chain)));

@@ -13,6 +13,8 @@ use crate::ignore_not_found;
 
 /// Keeps a message's element list below netlink's limit of 64 KiB per attribute.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 500;
+/// This isn't in [`uapi`], whose test must also compile with the headers from before Linux 5.12.
+const NFT_TABLE_F_OWNER: u32 = 0x2;
 
 /// The type of a set's keys or values. The kernel ignores `id`, which only tells the `nft` tool how to print elements.
 #[derive(Clone, Copy, Debug)]
@@ -134,6 +136,13 @@ impl NftTable {
 
     pub fn add_table(self, batch: &mut NftBatch) {
         let attrs = [string_attr(NFTA_TABLE_NAME, self.name)];
+        batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, self.family, &attrs);
+    }
+
+    /// Adds a table with the `owner` flag, which needs Linux 5.12. Commit the batch with [`OwnerSocket::commit`].
+    pub fn add_table_with_owner(self, batch: &mut NftBatch) {
+        let flags = be32_attr(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
+        let attrs = [string_attr(NFTA_TABLE_NAME, self.name), flags];
         batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, self.family, &attrs);
     }
 

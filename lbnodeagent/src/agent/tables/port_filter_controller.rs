@@ -15,7 +15,7 @@ use dataplane::port_filter::client_links::client_links;
 use dataplane::port_filter::external_ips::{ExternalIpIndex, ExternalIpService};
 use dataplane::port_filter::unserved_ports::unserved_ports;
 use dataplane::port_filter::{
-    FilterChange, GUARANTEED_BLOCKS, Port, PortFilterPlanner, PortRestriction, TrafficSources, VipFilter,
+    FilterChange, GUARANTEED_BLOCKS, Port, PortFilterPlanner, PortRestriction, RangeCheck, TrafficSources, VipFilter,
 };
 use dataplane::table_writer::WriteMode;
 use dataplane::traffic::Visibility;
@@ -129,8 +129,9 @@ impl PortFilterController {
             service_ports: vip_services().flat_map(ManagedService::all_ports).collect(),
             external_ports: external_ports.take(MAX_PORTS).collect(),
             closed_ports: closed_services.flat_map(ManagedService::all_ports).collect(),
-            restrictions: vip_services()
-                .filter_map(|it| self.find_restriction(ctx, vip, it))
+            restrictions: services
+                .services_with_vip(vip)
+                .filter_map(|(key, service)| self.find_restriction(ctx, vip, key, service))
                 .collect(),
             unserved_ports: self.find_unserved_ports(ctx, vip),
             is_unproxied: !self.has_kube_proxy || vip_services().any(|service| service.has_other_proxy),
@@ -151,15 +152,26 @@ impl PortFilterController {
         ctx.job_results.has_host_ports && self.has_kube_proxy && !service.has_other_proxy
     }
 
-    fn find_restriction(&self, ctx: &Context, vip: IpAddr, service: &ManagedService) -> Option<PortRestriction> {
-        let ranges = service.source_ranges.as_ref()?;
-        let is_needed = ranges.origin == RangeOrigin::Annotation || self.guards_against_host_ports(ctx, service);
-        if !is_needed || service.is_closed_on(vip) {
+    fn find_restriction(
+        &self,
+        ctx: &Context,
+        vip: IpAddr,
+        key: &ServiceKey,
+        service: &ManagedService,
+    ) -> Option<PortRestriction> {
+        let ranges = service.source_ranges.as_ref().filter(|_| !service.is_closed_on(vip))?;
+        // In iptables mode, kube-proxy's rule for an external IP comes first, and checks no ranges.
+        let is_external_ip = self.load_balancers.is_listed_by(vip, key) && !service.has_other_proxy;
+        let check = if ranges.origin == RangeOrigin::Annotation || is_external_ip {
+            RangeCheck::Sole
+        } else if self.guards_against_host_ports(ctx, service) {
+            RangeCheck::Repeated
+        } else {
             return None;
-        }
+        };
 
         Some(PortRestriction {
-            origin: ranges.origin,
+            check,
             networks: ranges.admitted_networks(Family::of(vip))?,
             ports: service.all_ports().collect(),
         })
@@ -168,6 +180,10 @@ impl PortFilterController {
     fn find_unserved_ports(&self, ctx: &Context, vip: IpAddr) -> Vec<Port> {
         // Host ports are meant to answer on the node's own addresses.
         if !ctx.job_results.has_host_ports || self.node_addresses.contains(&vip) {
+            return Vec::new();
+        }
+        // kube-proxy may know Pods that this agent doesn't.
+        if ctx.interrupted_watches.is_behind_kube_proxy() {
             return Vec::new();
         }
 
@@ -205,7 +221,13 @@ impl PortFilterController {
     }
 
     /// The warnings for a Service about one of its VIPs, which this node holds.
-    pub(crate) fn warnings(&self, ctx: &Context, vip: IpAddr, service: &ManagedService) -> Vec<Notice> {
+    pub(crate) fn warnings(
+        &self,
+        ctx: &Context,
+        vip: IpAddr,
+        key: &ServiceKey,
+        service: &ManagedService,
+    ) -> Vec<Notice> {
         let mut warnings = Vec::new();
         if let Some(origin) = service.range_origin()
             && self.precedes_proxy.is_some()
@@ -223,8 +245,15 @@ impl PortFilterController {
             }
         }
 
-        if self.filter.has_truncated_ranges(vip) && service.is_restricted_by_annotation(vip) {
-            warnings.push(event_messages::truncated_ranges(ctx.node_name(), vip));
+        let is_sole_check = || {
+            let restriction = self.find_restriction(ctx, vip, key, service);
+            restriction.is_some_and(|it| it.check == RangeCheck::Sole)
+        };
+        if self.filter.has_truncated_ranges(vip)
+            && is_sole_check()
+            && let Some(origin) = service.range_origin()
+        {
+            warnings.push(event_messages::truncated_ranges(ctx.node_name(), vip, origin));
         } else if self.filter.is_rounded(vip) {
             warnings.push(event_messages::port_filter_full(ctx.node_name(), vip));
         }
