@@ -553,7 +553,8 @@ fn ruleset_flush_opens_no_port_and_saved_ruleset_loads() {
     in_namespace(async || {
         let client = add_vips_and_client();
         let _servers = [22, 80, 81, 7_934].map(|port| TcpListener::bind(("::", port)).unwrap());
-        let writer = PortFilterWriter::new(Counter::default());
+        let drops = Counter::default();
+        let writer = PortFilterWriter::new(drops.clone());
         let mut filter = PortFilterPlanner::default();
         let nodes = ["10.31.0.2", "2001:db8::2"].map(addr).into();
         filter.set_sources(TrafficSources {
@@ -605,6 +606,7 @@ fn ruleset_flush_opens_no_port_and_saved_ruleset_loads() {
 
         // kube-proxy's rules can be back first. Port 22 is a NodePort now.
         write(WriteMode::Replace, 80, false).unwrap();
+        assert!(drops.get() >= 4, "{} drops", drops.get());
         run_nft("flush ruleset");
         assert_open(&[7_934]);
         run_nft(

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use prometheus_client::metrics::counter::Counter;
 
 use super::{FilterChange, nft};
+use crate::owned_table::OwnedTable;
 
 /// The kernel's drop count for each IP family at the last reading. `None` until this process has written the tables,
 /// and after a failed replacement.
@@ -50,7 +51,10 @@ impl DropCounter {
 
     fn add_increase(&self, last_counts: &mut LastCounts) {
         let Some(last_counts) = last_counts else { return };
-        for (last, count) in last_counts.iter_mut().zip(nft::read_dropped_packets()) {
+        for (last, count) in last_counts
+            .iter_mut()
+            .zip(nft::read_dropped_packets(OwnedTable::Ports.into()))
+        {
             if let Some(count) = count {
                 self.metric.inc_by(count.saturating_sub(*last));
                 *last = count;

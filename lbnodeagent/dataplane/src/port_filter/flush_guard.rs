@@ -9,6 +9,7 @@ use std::io;
 
 use linux::netfilter::table::{ChainHook, NftTable, SetSpec};
 use linux::netfilter::{NftBatch, OwnerSocket};
+use prometheus_client::metrics::counter::Counter;
 
 use super::FilterChange;
 use super::nft::{self, FAMILIES, FILTER_HOOK, INPUT_HOOK, ResetSupport};
@@ -17,14 +18,23 @@ use super::nft::{self, FAMILIES, FILTER_HOOK, INPUT_HOOK, ResetSupport};
 /// another table, which vanishes when `nft` exits. With the same name, the kernel would reject the whole file.
 const TABLE_NAME: &str = "purelb-guard ";
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct FlushGuard {
     /// `None` while the kernel has no table.
     socket: Option<OwnerSocket>,
+    drop_metric: Counter,
     has_logged_error: bool,
 }
 
 impl FlushGuard {
+    pub(super) const fn new(drop_metric: Counter) -> Self {
+        Self {
+            socket: None,
+            drop_metric,
+            has_logged_error: false,
+        }
+    }
+
     /// Repeats a change of the filter. After an error, the guard stays away until the filter is next replaced, because
     /// an outdated guard would block new Service ports.
     pub(super) fn apply(&mut self, change: &FilterChange) {
@@ -41,9 +51,16 @@ impl FlushGuard {
     }
 
     fn try_apply(&mut self, change: &FilterChange) -> io::Result<()> {
-        if self.socket.is_none() && matches!(change, FilterChange::Replace(_)) {
-            self.socket = Some(OwnerSocket::open()?);
+        match (change, &self.socket) {
+            (FilterChange::Replace(_), None) => self.socket = Some(OwnerSocket::open()?),
+            // A replacement follows each flush, so the counters needn't be read at any other time.
+            (FilterChange::Replace(_), Some(_)) => {
+                let drops = nft::read_dropped_packets(TABLE_NAME);
+                self.drop_metric.inc_by(drops.into_iter().flatten().sum());
+            }
+            (FilterChange::Update { .. }, _) => {}
         }
+
         let Some(socket) = &self.socket else { return Ok(()) };
         nft::write_with_best_resets(change, |resets| socket.commit(encode_change(change, resets)))
     }

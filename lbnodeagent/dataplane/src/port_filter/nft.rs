@@ -232,9 +232,9 @@ fn write_change(change: &FilterChange, resets: ResetSupport) -> io::Result<()> {
 }
 
 /// Returns the number of packets that the IPv4 and IPv6 tables have dropped, or `None` for a table that can't be read.
-pub(super) fn read_dropped_packets() -> [Option<u64>; 2] {
+pub(super) fn read_dropped_packets(name: &'static str) -> [Option<u64>; 2] {
     FAMILIES.map(|family| {
-        let table = OwnedTable::Ports.in_family(family);
+        let table = NftTable::new(name, family);
         let read = |chain| parse_rule_counter(table.read_rules(chain).ok()?.last()?);
         Some(read(PREROUTING_CHAIN)? + read(UNTRANSLATED_CHAIN)? + read(TRANSLATED_CHAIN).unwrap_or_default())
     })

@@ -26,8 +26,8 @@ pub struct PortFilterWriter {
 impl PortFilterWriter {
     pub fn new(drop_metric: Counter) -> Self {
         Self {
-            drops: DropCounter::new(drop_metric),
-            guard: Arc::default(),
+            drops: DropCounter::new(drop_metric.clone()),
+            guard: Arc::new(Mutex::new(FlushGuard::new(drop_metric))),
             leased_families: Arc::default(),
         }
     }
