@@ -25,6 +25,7 @@ pub mod budget_monitor;
 mod chains;
 mod client_retry;
 pub mod counters;
+pub mod ethernet_links;
 pub mod fallback;
 pub mod health;
 pub mod hop_probe;

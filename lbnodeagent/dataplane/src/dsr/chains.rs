@@ -57,8 +57,9 @@ pub(super) enum Chain {
     ClassifyDatagram,
     /// Accepts a packet that belongs to a connection in this node's conntrack table.
     AcceptTracked,
-    /// Counts the completed handshake of a connection that this node served instead of forwarding it.
-    CompleteLocalHandshake,
+    /// Serves a flow's first packet locally, unless it comes from an external client. Returns to the calling chain
+    /// otherwise.
+    CheckNewFlow,
 
     // New flows
     /// Dispatches a new flow according to the port's DSR mode.
@@ -114,7 +115,7 @@ pub(super) enum Chain {
     // Slow Pods
     /// Records that a forwarded SYN is being delivered to a Pod.
     RecordPodSyn,
-    /// Records that a Pod has replied to a forwarded SYN, or to a client that a firewall has stopped.
+    /// Records that a Pod has replied to a SYN.
     RecordPodAnswer,
     /// Sends a receipt to the node that forwarded a SYN. The receipt reports that the SYN has arrived, but the Pod
     /// isn't replying.
@@ -271,6 +272,7 @@ impl Chain {
         match self {
             Self::Classify
             | Self::ClassifyDatagram
+            | Self::CheckNewFlow
             | Self::BeginFlow
             | Self::ForwardByEvidence
             | Self::ForwardAlways
@@ -312,8 +314,7 @@ impl Chain {
             | Self::ReturnUntranslated
             | Self::BeforeIpvs
             | Self::AfterIpvs
-            | Self::Postrouting
-            | Self::CompleteLocalHandshake => PriorityContent::Mark,
+            | Self::Postrouting => PriorityContent::Mark,
             _ => PriorityContent::Unspecified,
         }
     }

@@ -403,7 +403,7 @@ fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'st
 }
 
 /// The set elements that describe the peers, grouped by set name.
-fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<SetElement>); 13] {
+fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<SetElement>); 14] {
     let TableUpdate { nodes, paths, .. } = update;
     let [mut hops, mut addresses, mut live_peers, mut live_hops, mut verified] = [const { Vec::new() }; 5];
     // Collect the MAC addresses in a map to remove duplicates, because two nodes may report the same address.
@@ -454,6 +454,7 @@ fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<Se
         (LATE_PEERS_SET, u32_elements(&late_peers.collect())),
         (PROBEABLE_PEERS_SET, u32_elements(&probeable_peers.collect())),
         (EXTERNAL_LINKS_SET, u32_elements(&nodes.links)),
+        (LAN_LINKS_SET, u32_elements(&(&nodes.links | &nodes.ethernet_links))),
     ]
 }
 

@@ -164,6 +164,8 @@ pub struct DsrNodes {
     pub peers: Vec<DsrPeer>,
     /// The indices of the interfaces on which external clients reach this node. Pod interfaces are excluded.
     pub links: BTreeSet<u32>,
+    /// This node's [Ethernet links](super::ethernet_links), on which it forwards the flows that it cannot serve.
+    pub ethernet_links: BTreeSet<u32>,
 }
 
 /// This node, with its subnets and links.
@@ -174,6 +176,8 @@ pub struct LocalNode {
     pub subnets: BTreeMap<IpNet, u32>,
     /// See [`DsrNodes::links`].
     pub links: BTreeSet<u32>,
+    /// See [`DsrNodes::ethernet_links`].
+    pub ethernet_links: BTreeSet<u32>,
 }
 
 impl LocalNode {
@@ -491,6 +495,7 @@ impl PeerList {
             local: self.local.node.clone(),
             peers: peers.collect(),
             links: self.local.links.clone(),
+            ethernet_links: self.local.ethernet_links.clone(),
         }
     }
 

@@ -12,8 +12,9 @@
 //! **A new connection** is forwarded to its slot's peer, over the link on which it arrived, and the receiver remembers
 //! that peer. In Auto mode, the hop must have passed a probe. If no connection has completed its handshake over the hop
 //! in the last few seconds, the receiver tests the hop. It forwards one TCP connection and a random sample of the
-//! following ones, and serves the rest itself. If the hop's last TCP connection succeeded, however long ago that was,
-//! the test begins with a burst of connections. UDP flows are forwarded only under the same condition.
+//! following ones, and serves the rest itself unless their SYN goes unanswered. If the hop's last TCP connection
+//! succeeded, however long ago that was, the test begins with a burst of connections. UDP flows are forwarded only under
+//! the same condition.
 //!
 //! **A retransmitted SYN** goes to the same peer as the first SYN, since the client may only be slow. In Auto mode, the
 //! receiver serves the third SYN itself. The flow is then *contested*, because both nodes may have replied. The

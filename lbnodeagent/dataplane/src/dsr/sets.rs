@@ -53,6 +53,8 @@ pub(super) const LATE_PEERS_SET: &str = "late-peers";
 pub(super) const PROBEABLE_PEERS_SET: &str = "probeable-peers";
 /// The interfaces on which traffic from external clients arrives.
 pub(super) const EXTERNAL_LINKS_SET: &str = "links";
+/// The links in [`EXTERNAL_LINKS_SET`], and this node's other [Ethernet links](super::ethernet_links).
+pub(super) const LAN_LINKS_SET: &str = "lan-links";
 /// This node's Linux bridges.
 pub(super) const BRIDGES_SET: &str = "bridges";
 /// The MAC addresses at which this node receives frames through a bridge.
@@ -94,13 +96,15 @@ pub(super) const CONTESTED_FLOWS_SET: &str = "contests";
 /// For each connection in [`CONTESTED_FLOWS_SET`]: the client's IP and port, and the acknowledgement number that the
 /// client will send if it accepts this node's SYN-ACK.
 pub(super) const EXPECTED_ACKS_SET: &str = "expected-acks";
-/// Maps a connection to the reason why this node serves it instead of forwarding it. The element is removed when the
-/// handshake completes.
-pub(super) const LOCAL_HANDSHAKES_MAP: &str = "kept";
+/// Maps a connection that this node serves itself, because the path to its slot's peer is being tested, to that peer.
+/// The element is removed when the handshake completes, or when the connection is forwarded after all.
+pub(super) const HELD_FLOWS_MAP: &str = "kept";
 /// Connections that were picked at random to test the path to a peer, and haven't completed their handshake yet.
 pub(super) const SAMPLED_FLOWS_SET: &str = "samples";
 /// Flows whose peer is unknown, and that this node is currently asking its peers about.
 pub(super) const SEARCHED_FLOWS_SET: &str = "searches";
+/// The client IPs and ports, VIPs and ports of flows that a peer has just claimed, each with that peer.
+pub(super) const FOUND_FLOWS_SET: &str = "found-flows";
 /// Implements session affinity: maps a client IP, VIP and port to the peer that serves the client, or to 0 for this
 /// node.
 pub(super) const STICKY_CLIENTS_MAP: &str = "clients";
@@ -134,6 +138,8 @@ pub(super) const STOPPED_SYNS_SET: &str = "stopped-syns";
 pub(super) const STOPPED_CLIENTS_SET: &str = "stopped-clients";
 /// The elements that have only just been added to [`STOPPED_CLIENTS_SET`], so that their SYN may still pass.
 pub(super) const ENTERING_CLIENTS_SET: &str = "entering-clients";
+/// The client IPs, VIPs and ports for which a Pod on this node has just answered a SYN.
+pub(super) const ANSWERED_CLIENTS_SET: &str = "answered-clients";
 /// The client IPs, VIPs and ports that are left to kube-proxy, because this node's or a peer's firewall stops them.
 pub(super) const RETURNED_CLIENTS_SET: &str = "returned-clients";
 /// The VIPs, ports and Pod IPs for which a client in [`RETURNED_CLIENTS_SET`] has got a SYN-ACK. The agent reads them.
@@ -175,6 +181,9 @@ const STICKY_CLIENT_TIMEOUT: Duration = Duration::from_hours(24);
 const FALLBACK_ANSWER_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a stopped SYN is remembered for the client's next connection.
 const STOPPED_CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
+/// How long a Pod's answer excuses its client's stopped SYNs. If a new policy stops them all, the receiver serves each
+/// excused connection 2 s later. That is still within [`HOP_EVIDENCE_TIMEOUT`], so it doesn't count as a DSR failure.
+const ANSWERED_CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a SYN may take to pass a firewall. Some network plugins queue it for a program to decide.
 const FIREWALL_TIMEOUT: Duration = Duration::from_millis(250);
 /// kube-proxy's default conntrack timeout for an idle TCP connection.
@@ -208,6 +217,8 @@ const HOP_EVIDENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const BURST_TIMEOUT: Duration = Duration::from_secs(1);
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long further replies from a flow's peer leave the flow's entry as it is.
+const FOUND_FLOW_TIMEOUT: Duration = Duration::from_secs(1);
 /// An idle token bucket refills completely within this time, so its element can then expire.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the rules keep using the agent's peer assignments and Pod lists after the agent has crashed. A running
@@ -217,7 +228,7 @@ pub const LEASE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_LEASE_ELEMENTS: u32 = 16;
 
 /// All sets and maps except those in [`budget_set_specs`]. The elements that describe VIPs expire after `vip_timeout`.
-pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 54] {
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 57] {
     use NftDataType as Type;
 
     // Peer numbers and backend IDs have the type of the packet's priority field, because rules store them there.
@@ -257,6 +268,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 54]
         SetSpec::new(LATE_PEERS_SET, number, None),
         SetSpec::new(PROBEABLE_PEERS_SET, number, None),
         SetSpec::new(EXTERNAL_LINKS_SET, Type::INTERFACE_INDEX, None),
+        SetSpec::new(LAN_LINKS_SET, Type::INTERFACE_INDEX, None),
         SetSpec::new(BRIDGES_SET, Type::INTERFACE_INDEX, None),
         SetSpec::new(LOCAL_MACS_SET, Type::MAC_ADDRESS, None),
         SetSpec::new(SOURCE_MACS_SET, Type::MAC_ADDRESS, None),
@@ -270,9 +282,15 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 54]
         dynamic_set(UNRESPONSIVE_VIPS_SET, address, None, UNRESPONSIVE_VIP_TIMEOUT),
         dynamic_set(CONTESTED_FLOWS_SET, flow, None, CONTEST_TIMEOUT),
         dynamic_set(EXPECTED_ACKS_SET, ack, None, CONTEST_TIMEOUT),
-        dynamic_set(LOCAL_HANDSHAKES_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),
+        dynamic_set(HELD_FLOWS_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),
         dynamic_set(SAMPLED_FLOWS_SET, flow, None, HANDSHAKE_TIMEOUT),
         dynamic_set(SEARCHED_FLOWS_SET, flow, None, SEARCH_TIMEOUT),
+        dynamic_set(
+            FOUND_FLOWS_SET,
+            Type::concat(&[connection, number]),
+            None,
+            FOUND_FLOW_TIMEOUT,
+        ),
         dynamic_set(STICKY_CLIENTS_MAP, client, Some(number), STICKY_CLIENT_TIMEOUT),
         dynamic_set(FALLBACK_CLIENTS_SET, address, None, FALLBACK_TIMEOUT),
         dynamic_set(COUNTED_CLIENTS_SET, address, None, COUNTED_CLIENT_TIMEOUT).with_dynamic_size(MAX_COUNTED_CLIENTS),
@@ -286,6 +304,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 54]
         dynamic_set(STOPPED_SYNS_SET, connection, None, HANDSHAKE_TIMEOUT),
         dynamic_set(STOPPED_CLIENTS_SET, client_and_port, None, STOPPED_CLIENT_TIMEOUT),
         dynamic_set(ENTERING_CLIENTS_SET, client_and_port, None, FIREWALL_TIMEOUT),
+        dynamic_set(ANSWERED_CLIENTS_SET, client_and_port, None, ANSWERED_CLIENT_TIMEOUT),
         dynamic_set(RETURNED_CLIENTS_SET, client_and_port, None, FALLBACK_TIMEOUT),
         dynamic_set(FALLBACK_ANSWERS_SET, port_and_pod, None, FALLBACK_ANSWER_TIMEOUT),
         dynamic_set(PROBE_ECHOES_MAP, echo, Some(number), SEARCH_TIMEOUT),

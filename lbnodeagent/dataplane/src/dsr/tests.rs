@@ -125,6 +125,7 @@ impl PlannerFixture {
             node: BackendNode::new("this", true),
             subnets: subnets.map(|(net, link)| (net.parse().unwrap(), link)).into(),
             links: [2, 3].into(),
+            ethernet_links: [2, 3].into(),
         };
         let by_name = members.into_iter().map(|member| (member.name.clone(), member));
         self.planner.peers.update(self.now, local, &by_name.collect());

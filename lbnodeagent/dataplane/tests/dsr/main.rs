@@ -17,6 +17,7 @@ mod common;
 mod delivery;
 mod desired_table;
 mod from_peers;
+mod held_flows;
 mod icmp_errors;
 mod load;
 mod loops;

@@ -226,3 +226,38 @@ fn node_without_a_pod_filters_new_flows_before_it_forwards_them() {
         }
     });
 }
+
+/// The client has learned the MAC address of a NIC on which the VIP isn't announced.
+#[test]
+fn second_nic_forwards_only_what_the_node_cannot_serve() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        let on_vpn = table_with_pods(&[1]).with(|table| table.nodes.links = [99].into());
+        let on_second_nic = on_vpn
+            .clone()
+            .with(|table| table.nodes.ethernet_links = table_with_pods(&[]).nodes.links);
+
+        for (table, port, expected) in [
+            (on_second_nic.clone().in_auto_mode().remote_only(), 1001, [0, 3, 0]),
+            (on_second_nic, 1002, [3, 0, 0]),
+            (on_vpn.remote_only(), 1003, [3, 0, 0]),
+        ] {
+            write_table(&table);
+            for family in FAMILIES {
+                let first_packets = [
+                    tcp_syn(family, port),
+                    dns_query(family, port),
+                    quic_datagram(family, port, 0xc3),
+                ];
+                assert_eq!(
+                    node.count_next_hops(first_packets).await,
+                    expected,
+                    "{family:?}, {port}"
+                );
+            }
+        }
+        for family in FAMILIES {
+            assert_eq!(node.next_hop(tcp_syn(family, 1001).accepting(7)).await, PEER_MACS[0]);
+        }
+    });
+}

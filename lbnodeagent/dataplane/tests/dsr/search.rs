@@ -150,3 +150,26 @@ fn udp_search_skips_returned_hop() {
         }
     });
 }
+
+/// An upload has many packets in flight when it moves, and the peer confirms each of them.
+#[test]
+fn many_replies_about_one_flow_overflow_nothing() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        write_table(&table_with_pods(&[1]));
+        for family in FAMILIES {
+            let packet = tcp_ack(family, 1001);
+            for (returning, tracking) in [(PEER_MACS[0], PEER_MACS[1]), (PEER_MACS[1], PEER_MACS[0])] {
+                node.exchange(packet.sent_by(returning, DSCP_RETURN)).await;
+                for _ in 0..4 {
+                    for _ in 0..50 {
+                        node.send(packet.sent_by(tracking, DSCP_HERE)).await;
+                    }
+                    assert_eq!(node.wait_for_sent().await, []);
+                }
+                assert_eq!(counter_total(FlowCounter::Overflowed), 0);
+                assert_eq!(node.exchange(packet).await, [(tracking, 0, ACK)]);
+            }
+        }
+    });
+}

@@ -7,9 +7,11 @@ use super::*;
 const REJECTIONS: [&str; 3] = ["drop", "reject", "reject with tcp reset"];
 /// Longer than a SYN may take to pass a firewall.
 const PAUSE: Duration = Duration::from_millis(400);
+/// Longer than a Pod's answer excuses its client's stopped SYNs.
+const ANSWER_MEMORY: Duration = Duration::from_millis(3_200);
 
 /// Node 1 has the VIPs, and node 2 has the Pod. Each node's kube-proxy delivers to a Pod of its own.
-fn network_with(change: fn(&mut DesiredTable)) -> TestNetwork {
+pub(super) fn network_with(change: fn(&mut DesiredTable)) -> TestNetwork {
     let network = TestNetwork::with_nodes(&[1, 2], &[]);
     network.add_vips(1);
     for node in [1, 2] {
@@ -35,7 +37,7 @@ fn has_returned_clients(network: &TestNetwork, node: u8) -> bool {
 }
 
 /// The nodes whose Pods a client's packet reaches through node 1.
-async fn serving_nodes(network: &TestNetwork, packet: ClientPacket) -> Vec<u8> {
+pub(super) async fn serving_nodes(network: &TestNetwork, packet: ClientPacket) -> Vec<u8> {
     let deliveries = network.send(1, packet).await.deliveries;
     deliveries.into_iter().map(|(node, _)| node).collect()
 }
@@ -132,6 +134,77 @@ fn client_that_never_retransmits_recovers_with_its_next_connections() {
     }
 }
 
+/// The client is a NAT gateway with many users, and a rate limit stops some of their SYNs.
+#[test]
+fn client_keeps_dsr_while_its_other_connections_work() {
+    for verdict in REJECTIONS {
+        in_namespace(async move || {
+            let network = network_with(|table| table.backends.is_forced = true);
+            for family in FAMILIES {
+                assert_eq!(serving_nodes(&network, tcp_syn(family, 2000)).await, [2]);
+                tokio::time::sleep(PAUSE).await;
+                network.block_clients(2, &format!("tcp sport < 2000 {verdict}"));
+                for port in [1000, 1001, 1000] {
+                    let journey = network.send(1, tcp_syn(family, port)).await;
+                    assert_eq!((journey.frames, journey.deliveries), (1, vec![]), "{verdict}");
+                }
+
+                tokio::time::sleep(PAUSE).await;
+                network.block_clients(2, "accept");
+                for port in [2001, 1000, 1001, 2002] {
+                    assert_eq!(
+                        serving_nodes(&network, tcp_syn(family, port)).await,
+                        [2],
+                        "{verdict}, {port}"
+                    );
+                }
+            }
+            assert!(!has_returned_clients(&network, 2));
+        });
+    }
+}
+
+#[test]
+fn new_policy_returns_a_client_once_its_last_answer_is_old() {
+    in_namespace(async || {
+        let network = network_with(|table| table.backends.is_forced = true);
+        for family in FAMILIES {
+            assert_eq!(serving_nodes(&network, tcp_syn(family, 2000)).await, [2]);
+        }
+
+        tokio::time::sleep(PAUSE).await;
+        network.block_clients(2, "drop");
+        for family in FAMILIES {
+            assert!(serving_nodes(&network, tcp_syn(family, 1000)).await.is_empty());
+        }
+        tokio::time::sleep(ANSWER_MEMORY).await;
+        for family in FAMILIES {
+            assert_eq!(serving_nodes(&network, tcp_syn(family, 1001)).await, [1]);
+        }
+    });
+}
+
+/// If kube-proxy chooses the Pod, a policy for nodes admits the client to all Pods except those on the serving node.
+#[test]
+fn answer_from_a_pod_on_another_node_excuses_no_stopped_syn() {
+    in_namespace(async || {
+        let network = network_with(|table| table.backends.is_forced = true);
+        network.block_clients(2, "tcp sport 1000 drop");
+        network.on(2, || {
+            run_nft(
+                "table inet overlay { chain routed { type filter hook prerouting priority raw ; \
+                 tcp sport 80 ip ttl set 63 ; tcp sport 80 ip6 hoplimit set 63 ; } ; }",
+            )
+        });
+
+        for family in FAMILIES {
+            assert_eq!(serving_nodes(&network, tcp_syn(family, 2000)).await, [2]);
+            assert!(serving_nodes(&network, tcp_syn(family, 1000)).await.is_empty());
+            assert_eq!(serving_nodes(&network, tcp_syn(family, 1000)).await, [1]);
+        }
+    });
+}
+
 /// A firewall that queues packets for a program still holds one SYN when the client's next one arrives.
 #[test]
 fn slow_firewall_stops_no_client() {
@@ -216,6 +289,7 @@ fn receiver_leaves_its_own_stopped_share_to_kube_proxy() {
         let (table, _pods) = table_with_local_pods();
         write_table(&table.in_auto_mode().with(|table| table.backends.may_fall_back = true));
         assert_eq!(reaches_local_pod(&node, 1000).await, [true; 2]);
+        tokio::time::sleep(ANSWER_MEMORY).await;
 
         run_nft("table inet host { chain input { type filter hook input priority 0 ; tcp dport 8080 reject ; } ; }");
         for family in FAMILIES {

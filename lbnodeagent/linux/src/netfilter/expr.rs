@@ -407,10 +407,15 @@ pub fn has_ct_helper() -> NftExpr {
     has_any_ct_bit(NFT_CT_STATUS, IPS_HELPER)
 }
 
+/// Loads the connection's protocol, even if the packet is an ICMP error about it.
+pub fn load_ct_protocol(to: Register) -> NftExpr {
+    load_ct(to, NFT_CT_PROTOCOL, None)
+}
+
 /// Matches the packets of a TCP connection, and the ICMP errors about them.
 pub fn is_ct_tcp() -> NftExpr {
     let is_tcp = compare(SCRATCH_REG, CmpOp::Equal, &[IPPROTO_TCP]);
-    sequence([load_ct(SCRATCH_REG, NFT_CT_PROTOCOL, None), is_tcp])
+    sequence([load_ct_protocol(SCRATCH_REG), is_tcp])
 }
 
 /// Matches if the connection uses destination NAT.

@@ -14,6 +14,7 @@ use crds::{Family, ServiceKey};
 use dataplane::dsr::bridges::LocalBridges;
 use dataplane::dsr::budget_monitor::BudgetMonitor;
 use dataplane::dsr::counters::FlowCounter;
+use dataplane::dsr::ethernet_links::ethernet_links;
 use dataplane::dsr::health::{DsrFailure, HopProbe, ProbeFault};
 use dataplane::dsr::peers::{BackendNode, DeadPeerTimeouts, DsrPeer, LocalNode, PeerList};
 use dataplane::dsr::port_backends::{BackendSelectionInput, MAX_PORTS_PER_VIP, PortWithBackends};
@@ -149,15 +150,18 @@ impl DsrController {
 
         let defaults = [Family::V4, Family::V6].map(|family| kernel.default_interfaces(family));
         local.links.extend(defaults.iter().flatten().map(|link| link.index));
+        let pod_networks = ctx.cluster.node(ctx.node_name()).map(|node| &*node.pod_networks);
+        let client_links = client_links(kernel, pod_networks.unwrap_or_default(), &local.links);
+        local.ethernet_links = ethernet_links(kernel, &client_links);
 
         self.planner.bridges = LocalBridges::from_snapshot(kernel, &local.links);
         self.link_names.retain(|link, _| kernel.link(*link).is_some());
         let members = &ctx.peer_view.live_members;
-        self.update_tunnel(ctx, kernel, &local.links);
+        self.update_tunnel(ctx, kernel, client_links);
         self.planner.peers.update(ctx.now.uptime, local, members);
     }
 
-    fn update_tunnel(&mut self, ctx: &Context, kernel: &KernelSnapshot, vip_links: &BTreeSet<u32>) {
+    fn update_tunnel(&mut self, ctx: &Context, kernel: &KernelSnapshot, mut uplinks: BTreeSet<u32>) {
         // Cilium's kube-proxy replacement has no DSR, and its Pods' packets would bypass the guard.
         if !ctx.settings.is_tunnel_enabled || (self.has_cilium && self.lacks_kube_proxy(ctx)) {
             return self.planner.tunnel.set_local(None, None);
@@ -165,8 +169,6 @@ impl DsrController {
 
         let (name, members) = (ctx.node_name(), &ctx.peer_view.live_members);
         let address = members.get(name).map_or(ctx.settings.host, |member| member.addr.ip());
-        let pod_networks = ctx.cluster.node(name).map(|node| &*node.pod_networks);
-        let mut uplinks = client_links(kernel, pod_networks.unwrap_or_default(), vip_links);
         let [link, carrier] = [TUNNEL_LINK, CARRIER_LINK].map(|name| kernel.link_by_name(name).map(|link| link.index));
         uplinks.retain(|index| ![link, carrier].contains(&Some(*index)));
 

@@ -193,10 +193,10 @@ impl<'a> PriorityChecker<'a> {
 }
 
 fn value_content(map: &str) -> PriorityContent {
-    match map {
-        SERVICES_MAP => PriorityContent::BackendId,
-        LOCAL_HANDSHAKES_MAP => PriorityContent::Mark,
-        _ => PriorityContent::Peer,
+    if map == SERVICES_MAP {
+        PriorityContent::BackendId
+    } else {
+        PriorityContent::Peer
     }
 }
 

@@ -8,7 +8,7 @@ use super::packet::{is_from_internal_link, is_from_peer};
 use super::priority::has_priority_bits;
 use crate::dsr::backend_ids::BackendsId;
 use crate::dsr::chains::Chain::*;
-use crate::dsr::sets::{FLOWS_MAP, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP};
+use crate::dsr::sets::{FLOWS_MAP, LAN_LINKS_SET, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP};
 
 impl ChainWriter<'_> {
     pub(super) fn write_classify_chains(&mut self) {
@@ -32,14 +32,22 @@ impl ChainWriter<'_> {
             // flow table can tell.
             self.is_quic_short_header(), has_priority_bits(BackendsId::REMOTE_ONLY_FLAG, 0), go_to(ContinueFlow);
             is_protocol(IPPROTO_UDP), go_to(ClassifyDatagram);
-            // Only SYNs are left. SYNs from Pods arrive on internal links, and aren't forwarded.
+            // Only SYNs are left.
             has_ct_state(CT_INVALID), go_to(ServeLocally);
-            is_ct_confirmed(), go_to(ServeLocally);
-            is_from_internal_link(), go_to(ServeLocally);
+            is_ct_confirmed(), self.release_held_flow(), go_to(AssignPeer);
+            jump(CheckNewFlow);
             jump(CheckStoppedSyn);
             self.lookup_flow(PENDING_FLOWS_MAP), go_to(ResendSyn);
             self.lookup_flow(REPEATED_FLOWS_MAP), go_to(HandleThirdSyn);
             go_to(BeginFlow);
+        }
+
+        // Pods' flows arrive on internal links, and aren't forwarded. A client on a second NIC is forwarded only if
+        // kube-proxy would drop it here.
+        rules! { self, CheckNewFlow;
+            is_ct_confirmed(), go_to(ServeLocally);
+            has_priority_bits(BackendsId::REMOTE_ONLY_FLAG, 0), is_from_internal_link(), go_to(ServeLocally);
+            load_meta(KEY_REG, MetaKey::InputInterface), is_not_in_set(LAN_LINKS_SET), go_to(ServeLocally);
         }
     }
 

@@ -46,6 +46,7 @@ impl ChainWriter<'_> {
             ("quoted-client", self.load_icmp_client()),
             ("quoted-vip", self.load_icmp_vip(KEY_REG)),
             ("quoted-vip-port", self.load_icmp_port_key(KEY_REG)),
+            ("original-flow", self.load_original_flow_key()),
             ("original-connection", self.load_original_connection()),
             ("original-client-and-port", self.load_original_client()),
         ])

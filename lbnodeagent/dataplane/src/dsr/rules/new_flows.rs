@@ -2,7 +2,7 @@
 //!
 //! A *hop* is the path to one peer over one link. A hop is *on trial* if no connection has completed its handshake over
 //! it in the last few seconds. It then gets one *trial* connection, followed by a random *sample* of the other
-//! connections, until a handshake completes.
+//! connections, until a handshake completes. This node serves the rest, which are *held*.
 //!
 //! Browsers and connection pools open several connections at once. If a hop is still *trusted*, because its last
 //! connection succeeded, its trial therefore begins with a *burst* of connections. If none of them completes, the hop
@@ -35,9 +35,6 @@ const BURST_BUDGET: PacketRate = PacketRate {
     per_second: 1,
     burst: 15,
 };
-/// The value in [`LOCAL_HANDSHAKES_MAP`] for a connection that this node serves itself, because the path to the chosen
-/// peer is still being tested.
-const REASON_HELD: u32 = 1;
 
 impl ChainWriter<'_> {
     /// Writes the chains for a flow's first packet. A SYN may be a late duplicate from a connection that is still open.
@@ -121,7 +118,7 @@ impl ChainWriter<'_> {
             sample_one_in(SAMPLE_RATE), self.load_flow_key(), update_set(SAMPLED_FLOWS_SET, None),
                 increment(FlowCounter::Sampled), self.table.load_source(KEY_REG), update_set(COUNTED_CLIENTS_SET, None);
             self.load_flow_key(), is_in_set(SAMPLED_FLOWS_SET), go_to(AssignPeer);
-            set_priority(REASON_HELD), self.remember_flow(LOCAL_HANDSHAKES_MAP), increment(FlowCounter::Held);
+            self.remember_flow(HELD_FLOWS_MAP), increment(FlowCounter::Held);
             go_to(ClearAndServe);
         }
 
@@ -148,14 +145,17 @@ impl ChainWriter<'_> {
         }
 
         rules! { self, AcceptTracked;
-            is_tcp_without_syn(), self.lookup_flow(LOCAL_HANDSHAKES_MAP), go_to(CompleteLocalHandshake);
+            is_tcp_without_syn(), self.lookup_flow(HELD_FLOWS_MAP), self.forget_flow(HELD_FLOWS_MAP),
+                increment(FlowCounter::HeldCompleted);
             set_priority(0), accept_packet();
         }
+    }
 
-        rules! { self, CompleteLocalHandshake;
-            compare_priority(Equal, REASON_HELD), increment(FlowCounter::HeldCompleted);
-            self.forget_flow(LOCAL_HANDSHAKES_MAP), go_to(ServeLocally);
-        }
+    /// Matches once for a held connection whose SYN is still unanswered, and stores its slot's peer in the priority
+    /// field. A network policy may admit the client only by its own IP, which kube-proxy hides from a Pod on another
+    /// node. If the peer's reply is lost too, this node serves the next SYN again.
+    pub(super) fn release_held_flow(&self) -> NftExpr {
+        sequence([self.lookup_flow(HELD_FLOWS_MAP), self.forget_flow(HELD_FLOWS_MAP)])
     }
 
     /// Fills the chain that limits a burst's size. It is written with the [budget](super::budget), because the kernel

@@ -6,7 +6,6 @@ use linux::netfilter::expr::*;
 
 use super::delivery::forward_to_peer;
 use super::flow_state::OPEN_FLOW_MAPS;
-use super::packet::is_from_internal_link;
 use super::priority::{compare_priority, defer_until_filtered, has_backends_flag, is_live_peer, load_priority};
 use super::{ChainWriter, increment};
 use crate::dsr::backend_ids::BackendsId;
@@ -78,8 +77,7 @@ impl ChainWriter<'_> {
         }
 
         rules! { self, BeginSession;
-            is_ct_confirmed(), go_to(ServeLocally);
-            is_from_internal_link(), go_to(ServeLocally);
+            jump(CheckNewFlow);
             self.table.load_destination(KEY_REG), is_not_in_set(MOVED_VIPS_SET), go_to(BeginFlow);
             exceeds_packet_rate(MAX_SEARCHED_DATAGRAMS), go_to(BeginFlow);
             increment(FlowCounter::Searched), go_to(BeginSearch);

@@ -34,6 +34,7 @@ impl ChainWriter<'_> {
         }
         rules! { self, RecordPodAnswer;
             has_ct_state(CT_ESTABLISHED), self.record_fallback_answer();
+            has_ct_state(CT_ESTABLISHED), self.record_answered_client();
             has_ct_state(CT_ESTABLISHED), load_watched_vip, update_set(RESPONSIVE_VIPS_SET, None),
                 delete_from_set(UNRESPONSIVE_VIPS_SET, None);
         }

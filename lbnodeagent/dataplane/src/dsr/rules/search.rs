@@ -93,9 +93,13 @@ impl ChainWriter<'_> {
             self.set_signal(DscpSignal::Query), increment(FlowCounter::Queried), go_to(SendToPeer);
         }
 
+        // The peer confirms every packet that was in flight, but only its first reply replaces the flow's entry. Deleted
+        // elements stay in their hash bucket for a while, and the kernel refuses to add to a long bucket.
         rules! { self, RememberFoundPeer;
             is_protocol(IPPROTO_UDP), increment(FlowCounter::Resolved);
-            self.forget_open_flow(), increment(FlowCounter::Learned), jump(RememberFlow);
+            self.load_found_key(), is_not_in_set(FOUND_FLOWS_SET), self.forget_open_flow(), self.load_found_key(),
+                update_set(FOUND_FLOWS_SET, None);
+            increment(FlowCounter::Learned), jump(RememberFlow);
             drop_packet();
         }
 
@@ -121,5 +125,18 @@ impl ChainWriter<'_> {
             is_live_peer(), go_to(SendToPeer);
             go_to(ClearAndServe);
         }
+    }
+
+    /// Loads a key of [`FOUND_FLOWS_SET`]. The protocol is left out, because a key has at most five parts.
+    fn load_found_key(&self) -> NftExpr {
+        let after_client = KEY_REG + self.table.address_registers();
+        let after_vip = after_client + 1 + self.table.address_registers();
+        sequence([
+            self.table.load_source(KEY_REG),
+            load_source_port(after_client),
+            self.table.load_destination(after_client + 1),
+            load_destination_port(after_vip),
+            load_priority(after_vip + 1),
+        ])
     }
 }

@@ -8,6 +8,9 @@
 //! kube-proxy for a few seconds. A SYN is recorded only after a Pod has been chosen for it, so a client that the
 //! Service's source ranges deny is never returned.
 //!
+//! A client isn't returned if a Pod on this node has just answered it on the same port. The firewall then admits the
+//! client, and has only dropped one SYN, as a rate limit does. The client may be a NAT gateway with many users.
+//!
 //! The rules never change how other clients are served, because a policy may admit them only by their real IPs. They
 //! record the Pods that answer a returned client, and the agent [decides](crate::dsr::fallback) whether the whole port
 //! falls back.
@@ -28,6 +31,9 @@ pub(super) const SEVERAL_SLOTS_MASK: u32 = BackendsId::SLOT_COUNT_MASK & !1;
 /// The TTL with which a peer returns a stopped client's packet. It tells the receiver that the cause isn't a missing
 /// Pod, and leaves enough hops to reach any Pod. All releases must agree on it.
 const STOPPED_TTL: u8 = 16;
+/// The TTL with which Linux sends packets. The packets of a Pod on another node arrive with less, because that node
+/// routes them.
+const LOCAL_POD_TTL: u8 = 64;
 
 impl ChainWriter<'_> {
     pub(super) fn write_stopped_syn_chains(&mut self) {
@@ -70,10 +76,17 @@ impl ChainWriter<'_> {
             is_ct_tcp(), self.load_original_connection(), is_in_set(STOPPED_SYNS_SET), drop_packet();
         }
 
+        // If another node's firewall rejects a held connection, the retransmission is forwarded with the client's IP.
+        rules! { self, BeforeFirewall;
+            has_ct_state(CT_RELATED), is_protocol(self.icmp_protocol()), is_ct_tcp(),
+                lookup_priority(self.load_original_flow_key(), HELD_FLOWS_MAP), drop_packet();
+        }
+
         // The client is checked in the opposite order to that in which it is recorded. A SYN that is entering the
         // firewall on another CPU therefore never counts as stopped.
         let return_client = || {
             sequence([
+                is_not_in_set(ANSWERED_CLIENTS_SET),
                 update_set(RETURNED_CLIENTS_SET, None),
                 delete_from_set(STOPPED_CLIENTS_SET, None),
             ])
@@ -128,6 +141,18 @@ impl ChainWriter<'_> {
         ])
     }
 
+    /// Records the client of a SYN-ACK from a Pod on this node. Other Pods see this node's IP, so their answers don't
+    /// show that the client is admitted.
+    pub(super) fn record_answered_client(&self) -> NftExpr {
+        let is_local_pod = sequence([self.compare_ttl(Equal, LOCAL_POD_TTL), is_from_internal_link()]);
+        let is_for_vip = sequence([
+            load_original_destination(KEY_REG, self.table.family),
+            is_in_set(VIPS_SET),
+        ]);
+        let record = sequence([self.load_original_client(), update_set(ANSWERED_CLIENTS_SET, None)]);
+        sequence([is_protocol(IPPROTO_TCP), is_local_pod, is_for_vip, record])
+    }
+
     /// Records the Pod that has sent a SYN-ACK to a returned client. The packet must still have the Pod as its source.
     pub(super) fn record_fallback_answer(&self) -> NftExpr {
         let is_returned = sequence([self.load_original_client(), is_in_set(RETURNED_CLIENTS_SET)]);
@@ -163,6 +188,19 @@ impl ChainWriter<'_> {
             load_original_source(KEY_REG, self.table.family),
             load_original_source_port(after_client),
             self.load_original_vip_and_port(after_client + 1),
+        ])
+    }
+
+    /// Like [`Self::load_flow_key`], but from conntrack, so it works for ICMP errors.
+    pub(super) fn load_original_flow_key(&self) -> NftExpr {
+        let after_client = KEY_REG + self.table.address_registers();
+        let after_vip = after_client + 1 + self.table.address_registers();
+        sequence([
+            load_original_source(KEY_REG, self.table.family),
+            load_original_source_port(after_client),
+            load_original_destination(after_client + 1, self.table.family),
+            load_ct_protocol(after_vip),
+            load_original_port(after_vip + 1),
         ])
     }
 
