@@ -522,6 +522,9 @@ async fn run_drain(
     if let Some(warning) = drain::broken_connections_warning(&view, &node) {
         print_stderr(warning);
     }
+    for warning in drain::new_connection_warnings(&view, &node) {
+        print_stderr(warning);
+    }
 
     let vips_before = drain::announced_count(&view, &node).unwrap_or_default();
     let started = Instant::now();

@@ -3,6 +3,7 @@
 mod agent_scheduling;
 mod agents;
 mod control_plane_vip;
+mod dsr;
 mod election;
 mod endpoints;
 mod next_hops;
@@ -39,6 +40,7 @@ use kube::runtime::watcher::Event;
 
 pub(crate) use self::agent_scheduling::can_run_on;
 pub use self::agents::{AgentLiveness, AgentView};
+pub(crate) use self::dsr::DrainGap;
 pub use self::services::{AnnouncementState, AssignedVip, PendingReason, ServiceView};
 pub use self::symptom::Symptom;
 use crate::cluster::snapshot::{ClusterSnapshot, filter_by_namespace, version_order};

@@ -58,7 +58,7 @@ pub use vip_policy::VipPolicy;
 use vip_policy::skips_dad;
 
 use self::dsr_mode::{ClusterDsrState, DsrByVip};
-pub use self::dsr_mode::{DsrMode, connections_can_follow};
+pub use self::dsr_mode::{DsrMode, connections_can_follow, excluded_pods_rest};
 pub use crate::interface_pattern::is_plain_name;
 pub use crate::netmask_votes::NetmaskVotes;
 use crate::placement::config::NodeConfig;

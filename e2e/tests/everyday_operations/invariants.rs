@@ -203,12 +203,12 @@ fn check_distribution(cluster: &Cluster<'_>, service: TestService, sample: &Traf
 
 /// Whether new TCP connections stay away from a drained node's Pods. They don't if kube-proxy chooses among all Pods.
 fn avoids_drained_node(cluster: &Cluster<'_>, service: TestService) -> bool {
-    // Only kube-proxy may reach an excluded node's Pods, and they keep serving unless the other nodes have more.
+    // Only kube-proxy may reach an excluded node's Pods, and they keep serving if they are the majority.
     let staying = cluster
         .endpoints_of(service.app)
         .filter(|pod| !cluster.is_cordoned(&pod.node));
     let (remaining, excluded): (Vec<_>, Vec<_>) = staying.partition(|pod| cluster.may_announce(&pod.node));
-    let needs_excluded_pods = !excluded.is_empty() && excluded.len() >= remaining.len();
+    let needs_excluded_pods = excluded.len() > remaining.len();
 
     let uses_kube_proxy = !is_forwarded(cluster, service) || service.traffic == Traffic::Affinity;
     service.policy == Policy::Local || !(uses_kube_proxy || needs_excluded_pods)

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use crds::Parsed;
+use crds::{Parsed, ServiceKey};
 use decisions::placement::config::namespaced_name;
 use decisions::placement::plan::connections_can_follow;
 use k8s_openapi::api::core::v1::Node;
@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::cluster::api_client::patch_params;
 use crate::commands::nodes::{find_node, lost_addresses};
 use crate::output::render::{Report, TextStyle, describe_dsr, join_first, pluralize};
-use crate::view::{AgentView, ClusterView, ElectionResult};
+use crate::view::{AgentView, ClusterView, DrainGap, ElectionResult};
 
 /// A node with this label announces no addresses (KEP-1143). The label has no effect if its value is `false`, or if the
 /// node's LBNodeAgent sets `ignoreExcludeLabel`.
@@ -27,6 +27,7 @@ pub const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-b
 
 const MAX_LISTED_ADDRESSES: usize = 4;
 const MAX_LISTED_SERVICES: usize = 10;
+const POD_ADVICE: &str = "Remove these Pods before you reboot. kubectl drain doesn't evict a DaemonSet's Pods";
 const REHASH_CAUSE: &str = "Routers may rehash them to nodes in another subnet, which cannot forward them back \
     without lbnodeagent.rackTunnel";
 
@@ -119,6 +120,24 @@ pub fn broken_connections_warning(view: &ClusterView<'_>, node: &str) -> Option<
     Some(format!(
         "warning: open connections to {addresses} can break when they leave {node}. {cause}"
     ))
+}
+
+/// Returns a line for each cause that still brings new connections to a drained node's Pods.
+pub fn new_connection_warnings(view: &ClusterView<'_>, node: &str) -> Vec<String> {
+    let describe = |(gap, services): (DrainGap, Vec<&ServiceKey>)| {
+        let services = join_first(services, MAX_LISTED_SERVICES, ", ");
+        let fact = format!("the Pods of {services} on {node} still get new connections");
+        match gap {
+            DrainGap::NoOtherPod => format!("warning: {fact}, because no other node in service has one. {POD_ADVICE}"),
+            DrainGap::KubeProxyChooses(cause) => {
+                format!("warning: {fact}, because kube-proxy chooses among all Pods: {cause}. {POD_ADVICE}")
+            }
+            DrainGap::NotCordoned => {
+                format!("note: {fact} until you cordon the node: kubectl drain {node} --ignore-daemonsets")
+            }
+        }
+    };
+    view.drain_gaps(node).into_iter().map(describe).collect()
 }
 
 /// Explains why open connections to an address would break if it moved between these nodes.

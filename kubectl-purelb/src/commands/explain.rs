@@ -4,8 +4,8 @@ mod counted_traffic;
 mod namespace_hints;
 mod summary;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use anyhow::{Result, bail};
 use crds::event::sanitize_line;
@@ -17,7 +17,7 @@ use crds::servicegroup::Group;
 use crds::{Announce, Family, ServiceKey, annotations, conflict};
 use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::request::ParsedService;
-use decisions::endpoint_slice::{TCP, UDP};
+use decisions::endpoint_slice::UDP;
 use decisions::placement::eligibility::RestrictionReason;
 use decisions::placement::hiding::{HidingObstacle, HidingReason};
 use decisions::placement::plan::{DsrMode, ManagedService, UnannouncedReason, prefers_pod_node};
@@ -35,9 +35,7 @@ use crate::output::render::{
     or_dash, pluralize, shell_command, terminal_line, text_if,
 };
 use crate::view::verdict::{Health, Verdict};
-use crate::view::{
-    AgentLiveness, AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, ServiceView, Symptom,
-};
+use crate::view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, ServiceView, Symptom};
 
 const MAX_LISTED_PORTS: usize = 6;
 
@@ -676,23 +674,10 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
     let is_routed = states.any(AnnouncementState::is_routed);
 
     let mode = DsrMode::for_service(view.api_cache.groups(), service);
-    let has_hints = view.api_cache.endpoints(key).any(|slice| slice.has_hints);
-    let is_unnumbered = managed.vips.iter().any(|vip| {
-        let owner = vip.announcement.owner().and_then(|owner| view.agents.get(owner));
-        owner.is_some_and(|owner| owner.unnumbered_subnet_of(vip.ip).is_some())
-    });
-    let unusual_endpoint = view.unusual_endpoint(key).map(|endpoint| format!("off: {endpoint}"));
-    let service_state = match mode {
-        _ if is_unnumbered => Some("off: the node has no address of its own in the subnet"),
-        DsrMode::Never => Some("off: its group has directServerReturn: false"),
-        _ if service.has_other_proxy => Some("off: it has the label service.kubernetes.io/service-proxy-name"),
-        _ if has_hints && !service.is_traffic_local => Some("off: it has trafficDistribution or topology hints"),
-        DsrMode::Auto if service.is_sticky => Some("off: session affinity needs directServerReturn: true in its group"),
-        DsrMode::Auto => unusual_endpoint.as_deref(),
-        DsrMode::Always => None,
-    };
+    let off_state = view.why_service_lacks_dsr(key).map(|cause| format!("off: {cause}"));
+    let service_state = off_state.as_deref();
 
-    let fallback_nodes = add_fallback_facts(facts, view, service, managed);
+    let fallback_nodes = add_fallback_facts(facts, view, service);
     let mut by_status = view.nodes_by_dsr();
     by_status.retain_mut(|(_, nodes)| {
         nodes.retain(|node| (is_routed || owners.contains(node)) && !fallback_nodes.contains(node));
@@ -758,21 +743,8 @@ fn add_fallback_facts<'a>(
     facts: &mut FactList,
     view: &'a ClusterView<'_>,
     service: &ManagedService,
-    managed: &ServiceView<'_>,
 ) -> BTreeSet<&'a str> {
-    let is_own_port = |address: &SocketAddr| {
-        let mut ports = service.ports.iter().filter(|port| port.protocol == TCP);
-        managed.vips.iter().any(|vip| vip.ip == address.ip()) && ports.any(|port| port.port == address.port())
-    };
-    let mut nodes_by_port: BTreeMap<SocketAddr, Vec<&str>> = BTreeMap::new();
-    for (node, agent) in &view.agents {
-        let status = agent.status.filter(|_| agent.liveness == AgentLiveness::Reporting);
-        let ports = status.into_iter().flat_map(|status| &status.dsr_fallback_ports);
-        for port in ports.filter_map(|port| port.parse().ok()).filter(is_own_port) {
-            nodes_by_port.entry(port).or_default().push(node);
-        }
-    }
-
+    let nodes_by_port = view.fallback_ports(service);
     for (port, nodes) in nodes_by_port.iter().take(MAX_LISTED_PORTS) {
         let nodes = join_first(nodes, 2, ", ");
         let message = format!(

@@ -9,6 +9,7 @@ mod common_mistakes;
 mod dashboard;
 mod dashboard_server;
 mod distributions;
+mod drained_pods;
 mod explain;
 mod failing_ports;
 mod file_fixes;

@@ -65,6 +65,13 @@ pub fn connections_can_follow(service: &ManagedService) -> bool {
     !service.has_other_proxy && service.ports.iter().all(is_found)
 }
 
+/// Whether a `Cluster` Service's Pods on excluded nodes get no new connections while another of its nodes is drained.
+/// Only kube-proxy may reach them, and it would also choose the drained node's Pods. They rest unless that would more
+/// than double the load on the `other_pods`. The drained node's Pods are in neither count.
+pub const fn excluded_pods_rest(excluded_pods: u32, other_pods: u32) -> bool {
+    excluded_pods <= other_pods
+}
+
 /// Provides the DSR state for each VIP. DSR forwards packets to a node's own address in the VIP's subnet, so it is
 /// disabled in a subnet if any node announces VIPs there without having an address of its own.
 pub(super) struct DsrByVip {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crds::Family;
 use decisions::endpoint_slice::{self, NodeNameHash, SliceEndpoints, TCP, UDP};
-use decisions::placement::plan::{DsrMode, ManagedService};
+use decisions::placement::plan::{DsrMode, ManagedService, excluded_pods_rest};
 
 use super::slots::BackendNodes;
 use crate::endpoint_lookup::{MAX_SLICE_SEARCHES, endpoints_in_family, extra_searches, target_port};
@@ -222,14 +222,13 @@ fn weights_for_local_pods(
     let is_admitted = |node: &NodeNameHash| ctx.mode == DsrMode::Always || !ctx.excluded.contains(node);
     let is_draining = |node: &NodeNameHash| ctx.draining.contains(node);
     let has_other_pods = !pod_counts.keys().all(is_draining);
-    // kube-proxy would also choose a draining node's Pods, so the excluded nodes' Pods rest during a drain, unless that
-    // would at least double the load on the remaining Pods.
     let count_staying = |admitted: bool| -> u32 {
         let staying = pod_counts.iter().filter(|(node, _)| !is_draining(node));
         let selected = staying.filter(|(node, _)| is_admitted(node) == admitted);
         selected.map(|(_, pods)| pods).sum()
     };
-    let skips_excluded = pod_counts.keys().any(is_draining) && count_staying(false) < count_staying(true);
+    let skips_excluded =
+        pod_counts.keys().any(is_draining) && excluded_pods_rest(count_staying(false), count_staying(true));
     let is_skipped =
         |node: &NodeNameHash| (has_other_pods && is_draining(node)) || (skips_excluded && !is_admitted(node));
     pod_counts.retain(|node, _| !is_skipped(node));
@@ -516,12 +515,14 @@ mod tests {
     }
 
     #[test]
-    fn excluded_pods_rest_during_a_drain_only_if_more_pods_remain() {
-        let rows: [(&[&str], &str); 4] = [
+    fn excluded_pods_rest_during_a_drain_unless_they_are_the_majority() {
+        let rows: [(&[&str], &str); 6] = [
             (&["a", "b", "c", "d"], "ad+"),
             (&["a", "a", "b", "c"], "aa++"),
-            (&["a", "b", "c"], "abcd"),
-            (&["a", "b", "b", "c", "d"], "abcd"),
+            (&["a", "b", "c"], "a+"),
+            (&["a", "b", "b", "c", "d"], "ad+"),
+            (&["a", "b", "b", "c"], "abcd"),
+            (&["b", "c"], "abcd"),
         ];
         for (nodes, expected) in rows {
             let pods: Vec<_> = nodes.iter().map(|node| (*node, true)).collect();
