@@ -301,8 +301,9 @@ smoke-labs: prepare-tools needs-rust
 	@e2e/labs --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/smoke.txt)
 
 # These labs build an earlier release, so they need its commit in the Git history.
-RELEASE_TESTS := alerts::upgrade distributions::last_release routing::rack_tunnel::faults::last_release install::released_charts subnets::last_release \
-  upgrade::upgrade_and_rollback vlan::upgrade_and_rollback vlan::marks::connections_outlive
+RELEASE_TESTS := alerts::upgrade distributions::last_release hidden_vips::last_release install::released_charts \
+  routing::rack_tunnel::faults::last_release subnets::last_release upgrade::upgrade_and_rollback vlan::upgrade_and_rollback \
+  vlan::marks::connections_outlive
 
 lab-tools: needs-test kubernetes
 	@e2e/kubernetes/build --all >/dev/null

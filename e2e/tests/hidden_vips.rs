@@ -366,7 +366,7 @@ fn vlan_without_node_ips_stays_out_of_calicos_sight() -> Result<()> {
 }
 
 #[test]
-fn last_release_takes_hidden_vips_back() -> Result<()> {
+fn last_release_takes_over_hidden_vips() -> Result<()> {
     let released = ProductVersion::last_release()?;
     Lab::run(one_node(), async |lab| {
         lab.install().await?;
@@ -386,6 +386,10 @@ fn last_release_takes_hidden_vips_back() -> Result<()> {
         lab.kubectl(["delete", "service", "gone"]).await?;
         lab.install_version(&released).await?;
         lab.start_agent_version(&released, "m").await?;
+        lab.wait_for_holders("10.31.200.9", None, &[], WAIT_TIMEOUT).await?;
+        check_link(&lab, "m", HIGH_VIP, HIDDEN_INTERFACE).await?;
+
+        lab.set_hidden(Some(false)).await?;
         wait_for_link(&lab, "m", HIGH_VIP, "eth0").await?;
         wait_until("no hidden VIP is local any more", WAIT_TIMEOUT, async || {
             let routes = run_script(&lab, "m", "ip -4 route show table local").await?;

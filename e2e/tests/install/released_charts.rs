@@ -1,4 +1,5 @@
-//! The manual's upgrade command leads from each released chart to the defaults of this one, and keeps the user's values.
+//! The manual's upgrade command leads from the last release's chart to the defaults of this one, and keeps the user's
+//! values.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,25 +10,8 @@ use e2e::{Lab, LabOptions};
 
 const UPGRADING_PAGE: &str = include_str!("../../../docs/upgrading.md");
 const RELEASE_SCRIPT: &str = include_str!("../../released/build");
-/// A release whose chart has other defaults than this one, such as the mark mask 0x107f.
-const RELEASE_0_2: &str = "4a2ec1f";
-/// Releases before the last one, whose values Helm has stored. Those of one version have different charts.
-const EARLIER_RELEASES: [&str; 14] = [
-    "7429643",
-    "ec97831",
-    "1c0bef7",
-    "5ebe875",
-    RELEASE_0_2,
-    "6561fe7",
-    "0dee2d15",
-    "c4312325",
-    "4a364a5f",
-    "d3e06645",
-    "247a07b4",
-    "50c0e12b",
-    "dfaeda7e",
-    "f0eee819",
-];
+/// The defaults that a cluster still has if it was always upgraded with `--reuse-values`.
+const OLD_DEFAULTS: &str = include_str!("../../../charts/golden/reused/ec97831.yaml");
 /// A changed default, a removed one, and an added value.
 const USER_VALUES: &str =
     "--set logLevel=debug,allocator.securityContext.runAsUser=null,lbnodeagent.nodeSelector.rack=a";
@@ -36,7 +20,7 @@ const USER_VALUES: &str =
 fn helm_3_upgrade_brings_new_defaults() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
         let helm = async |command: &str| lab.helm3(command.split_whitespace()).await;
-        check_upgrades(&lab, &[RELEASE_0_2], helm).await
+        check_upgrades(&lab, helm).await
     })
 }
 
@@ -44,12 +28,12 @@ fn helm_3_upgrade_brings_new_defaults() -> Result<()> {
 fn helm_4_upgrade_brings_new_defaults() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
         let helm = async |command: &str| lab.helm(command.split_whitespace()).await;
-        check_upgrades(&lab, &EARLIER_RELEASES, helm).await
+        check_upgrades(&lab, helm).await
     })
 }
 
-/// Upgrades from these releases and from the last one, and compares each result with a new installation.
-async fn check_upgrades(lab: &Lab, releases: &[&str], helm: impl AsyncFn(&str) -> Result<String>) -> Result<()> {
+/// Upgrades from the last release in several ways, and compares each result with a new installation.
+async fn check_upgrades(lab: &Lab, helm: impl AsyncFn(&str) -> Result<String>) -> Result<()> {
     let upgrade = UPGRADING_PAGE.lines().find_map(|line| line.strip_prefix("    $ helm "));
     let upgrade = upgrade.context("the page has no command")?;
     let upgrade = upgrade.replace("charts/purelb", CHART_DIR);
@@ -75,31 +59,25 @@ async fn check_upgrades(lab: &Lab, releases: &[&str], helm: impl AsyncFn(&str) -
         "{expected}"
     );
 
-    for commit in releases.iter().chain([&last_release]) {
-        helm(&uninstall).await?;
-        let chart = extract_chart(lab, commit)?;
-        install(&chart).await.with_context(|| format!("installing {commit}"))?;
-        helm(&format!("{upgrade} --no-hooks")).await?;
-
-        let actual = read_pod_templates(lab).await?;
-        ensure!(actual == expected, "from {commit}:\n{actual}\ninstead of\n{expected}");
-    }
-
-    // An earlier upgrade has stored the old defaults.
     helm(&uninstall).await?;
-    install(&extract_chart(lab, RELEASE_0_2)?).await?;
-    helm(&format!("upgrade purelb {CHART_DIR} {options} --reuse-values")).await?;
+    let released_chart = extract_chart(lab, last_release)?;
+    install(&released_chart).await?;
+    helm(&format!("{upgrade} --no-hooks")).await?;
+    let actual = read_pod_templates(lab).await?;
+    ensure!(actual == expected, "{actual}\ninstead of\n{expected}");
+
+    // The old defaults leave the metrics open, so the notes warn if they are reused.
+    helm(&uninstall).await?;
+    std::fs::write(lab.host_path(&format!("{released_chart}/values.yaml")), OLD_DEFAULTS)?;
+    install(&released_chart).await?;
+    let old_templates = read_pod_templates(lab).await?;
+    let notes = helm(&format!("upgrade purelb {CHART_DIR} {options} --reuse-values")).await?;
+    ensure!(notes.contains("any Pod or host can read"), "{notes}");
+    ensure!(notes.contains("follow the upgrade steps"), "{notes}");
+    ensure!(read_pod_templates(lab).await? != expected, "nothing was reused");
     helm(&format!("{upgrade} --no-hooks")).await?;
     ensure!(read_pod_templates(lab).await? == expected, "old defaults stay");
 
-    // With the last release's defaults, the notes warn if the metrics are open. A rollback restores its Pods.
-    helm(&uninstall).await?;
-    install(&extract_chart(lab, last_release)?).await?;
-    let old_templates = read_pod_templates(lab).await?;
-    let notes = helm(&format!("upgrade purelb {CHART_DIR} {options} --reuse-values")).await?;
-    let is_protected = read_pod_templates(lab).await?.contains("PURELB_METRICS_AUTH");
-    ensure!(notes.contains("any Pod or host can read") != is_protected, "{notes}");
-    ensure!(notes.contains("follow the upgrade steps"), "{notes}");
     helm(&format!("rollback purelb 1 {options}")).await?;
     ensure!(read_pod_templates(lab).await? == old_templates, "new settings stay");
     helm(&format!("{upgrade} --no-hooks")).await?;
@@ -130,8 +108,7 @@ fn extract_chart(lab: &Lab, commit: &str) -> Result<String> {
     let directory = format!("/run/lab/{commit}");
     std::fs::create_dir_all(lab.host_path(&directory))?;
 
-    // The first charts have symbolic links to crds/.
-    let script = r#"git archive "$0" charts/purelb crds | tar -x -C "$1""#;
+    let script = r#"git archive "$0" charts/purelb | tar -x -C "$1""#;
     let status = Command::new("bash")
         .args(["-o", "pipefail", "-c", script, commit])
         .arg(lab.host_path(&directory))

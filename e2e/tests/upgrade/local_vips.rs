@@ -33,12 +33,12 @@ pub(super) fn upgrade_and_roll_back() -> Result<()> {
         }
 
         let vips = create_services(&lab).await?;
-        wait_for_owner(&lab, &vips, "m", false).await?;
+        wait_for_owner(&lab, &vips, "m").await?;
         let mut sessions = wait_until("all VIPs respond", LONG_TIMEOUT, async || connect_to_all(&lab, &vips)).await?;
 
         let upgrade = ["w11", "m", "w12"].map(|node| (&current, node));
         let rollback = ["m", "w11"].map(|node| (&released, node));
-        for (step, (version, node)) in upgrade.into_iter().chain(rollback).enumerate() {
+        for (version, node) in upgrade.into_iter().chain(rollback) {
             agents.get(node).context("no agent")?.stop().await?;
             check_alive(&mut sessions, &format!("{node} has no agent"))?;
             connect_to_all(&lab, &vips)?;
@@ -50,7 +50,7 @@ pub(super) fn upgrade_and_roll_back() -> Result<()> {
                 check_neighbors(&lab, &vips, "m").await
             })
             .await?;
-            wait_for_owner(&lab, &vips, "m", step + 1 == NODES.len()).await?;
+            wait_for_owner(&lab, &vips, "m").await?;
             check_alive(&mut sessions, &format!("{node} is replaced"))?;
         }
         Ok(())
@@ -99,9 +99,8 @@ async fn check_neighbors(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str) -> Res
     Ok(())
 }
 
-/// Waits until one node alone holds all VIPs, and the plugin names it too. The plugin predicts the election only if
-/// `is_upgraded`, because the last release's agents don't publish its inputs.
-async fn wait_for_owner(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str, is_upgraded: bool) -> Result<()> {
+/// Waits until one node alone holds all VIPs, and the plugin both reports and predicts that.
+async fn wait_for_owner(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str) -> Result<()> {
     let check_holders = async || {
         for node in NODES {
             let count = lab.addresses(node, None)?.iter().filter(|ip| vips.contains(ip)).count();
@@ -122,9 +121,8 @@ async fn wait_for_owner(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str, is_upgr
         let election = output.lines().find(|line| line.contains(" < "));
         let reported = output.lines().find(|line| line.starts_with("Node:"));
         ensure!(reported.is_some_and(|line| line.contains(name)), "{output}");
-        ensure!(election.is_some() == is_upgraded, "{output}");
         ensure!(
-            election.is_none_or(|line| line.contains(&format!("→ {name}"))),
+            election.is_some_and(|line| line.contains(&format!("→ {name}"))),
             "{output}"
         );
         Ok(())

@@ -5,7 +5,7 @@ use e2e::product_launcher::{NAMESPACE, ProductVersion};
 use e2e::{Lab, wait_until};
 
 use super::site::{RackSite, SiteOptions};
-use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, wait_for_check_output, wait_for_ready_agent};
+use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, wait_for_check_output};
 use crate::routing::flows::check_all_alive;
 use crate::routing::racks::{VIPS, rack_options, wait_for_hop_count};
 
@@ -122,21 +122,28 @@ fn tunnel_is_repaired_outlasts_its_agent_and_is_removed() -> Result<()> {
 }
 
 #[test]
-fn last_release_works_beside_the_tunnel() -> Result<()> {
+fn last_release_works_with_and_without_the_tunnel() -> Result<()> {
     let release = ProductVersion::last_release()?;
     Lab::run(rack_options(), async |lab| {
-        let site = RackSite::start(&lab, &["w11", "w21", "w22"], SiteOptions::default()).await?;
+        let mut site = RackSite::start(&lab, &["w11", "w21", "w22"], SiteOptions::default()).await?;
         site.wait_for_racks(2, 2).await?;
         let mut clients = site.open_clients()?;
 
         site.agent("w22")?.kill().await?;
-        lab.start_agent_version(&release, "w22").await?;
-        wait_for_ready_agent(&lab, "w22").await?;
-        site.wait_for_queried_peers("w11", 2).await?;
-        check_all_alive(&mut clients, "w22 is rolled back")?;
-        ensure!(read_tunnel(&lab, "w22").await? == [true; 2], "a rollback leaves both");
+        site.start_agent_version(&release, "w22", true).await?;
+        site.run_verb("drain", "w11").await?;
+        site.wait_for_racks(1, 1).await?;
+        site.check_moved(&mut clients, "w22 is rolled back").await?;
+        site.run_verb("undrain", "w11").await?;
+        site.wait_for_racks(2, 2).await?;
+        check_all_alive(&mut clients, "w11 is back")?;
 
-        check_dsr_in_rack(&site, "w22 is rolled back").await?;
+        site.agent("w22")?.stop().await?;
+        site.start_agent_version(&release, "w22", false).await?;
+        wait_for_tunnel_state(&lab, "w22", false).await?;
+        site.wait_for_queried_peers("w11", 2).await?;
+
+        check_dsr_in_rack(&site, "w22 has no tunnel").await?;
         let output = lab.run_plugin(["check"]).await?.stdout;
         ensure!(!output.contains("PLB233"), "{output}");
 
