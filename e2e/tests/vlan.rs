@@ -30,7 +30,7 @@ use crate::fixtures::{
     wait_for_sole_holder,
 };
 
-/// Prints what reply routing adds to a node.
+/// Prints what return routing adds to a node.
 const LIST_ROUTING: &str = "ip rule; ip -6 rule; ip -4 route show table all proto 80; \
     ip -6 route show table all proto 80; nft list tables | grep replies || true; \
     sysctl net.ipv4.conf.eth1.src_valid_mark";

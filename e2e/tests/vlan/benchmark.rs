@@ -1,4 +1,4 @@
-//! The cost of reply routing for each packet.
+//! The cost of return routing for each packet.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};

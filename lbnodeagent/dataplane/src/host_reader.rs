@@ -36,7 +36,7 @@ pub(crate) fn read_host(socket: &NeighborAnnouncer, family: Family, query: &Host
 }
 
 /// Whether any routing table has a default route, or a route whose gateway doesn't lead to Pods. The agent's own routes
-/// for reply routing don't count. The search stops at the first match, because a router can send 100,000 routes.
+/// for return routing don't count. The search stops at the first match, because a router can send 100,000 routes.
 fn has_router(family: Family, pod_hops: &PodNextHops) -> io::Result<bool> {
     let mut request = RouteMessage::default();
     request.header.address_family = address_family(family);

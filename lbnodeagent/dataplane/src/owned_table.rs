@@ -22,7 +22,7 @@ pub enum OwnedTable {
     /// Steers new connections away from Pods on dead nodes.
     #[strum(serialize = "purelb-bypass")]
     Bypass,
-    /// Marks reply packets for reply routing, and filters traffic from links on which the node has no address. The
+    /// Marks reply packets for return routing, and filters traffic from links on which the node has no address. The
     /// routes and routing rules that use these marks are treated as part of this table.
     #[strum(serialize = "purelb-replies")]
     ReturnRouting,

@@ -1,4 +1,4 @@
-//! Reply routing sends a connection's replies back out through the link on which the connection arrived. It applies
+//! Return routing sends a connection's replies back out through the link on which the connection arrived. It applies
 //! only if that link is the one on which the VIP's *range* (an address pool in a ServiceGroup) is announced.
 //!
 //! Each combination of link, subnet and gateway has its own routing table. The `nft` module marks a connection's
@@ -37,7 +37,7 @@ pub(crate) use self::policy::count_entries;
 /// packet mark.
 pub const MAX_TABLES: usize = 32;
 
-/// The mark bits, rule priorities and table IDs for reply routing. They must not collide with those of other programs
+/// The mark bits, rule priorities and table IDs for return routing. They must not collide with those of other programs
 /// on the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoutingSettings {
@@ -49,7 +49,7 @@ pub struct RoutingSettings {
 }
 
 impl RoutingSettings {
-    /// The default priority puts the reply routing rules after Cilium's rules (9 to 111), and before those of Tailscale
+    /// The default priority puts the routing rules after Cilium's rules (9 to 111), and before those of Tailscale
     /// (5210 to 5270) and `wg-quick`.
     pub const DEFAULT: Self = Self {
         mark_mask: MarkMask::DEFAULT,
@@ -131,7 +131,7 @@ impl ReturnRoute {
     }
 }
 
-/// The desired reply routing state for this node.
+/// The desired return routing state for this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReturnRouting {
     pub routes: Vec<ReturnRoute>,

@@ -374,8 +374,9 @@ pub(crate) fn emit_announcing_events(
             let names = members.filter(|it| it.meta.takes_part()).map(|it| it.name.as_str());
             emits_routed_event(node, names.filter(|name| should_hold(name)))
         } else {
-            // A node that adds the VIP later can't know how many others have emitted the event. It counts Nodes,
-            // because it may not have met all members yet.
+            // This node adds the VIP later than the others, and can't tell how many of them have emitted the event. So
+            // it emits the event only if the VIP has so few nodes that all of them may. The count comes from the Node
+            // objects, because a starting agent may not know all gossip members yet.
             let mut holders = ctx.cluster.nodes().filter(|(name, _)| should_hold(name));
             holders.nth(MAX_ROUTED_EVENT_NODES).is_none()
         };

@@ -172,7 +172,8 @@ fn stopping_agent_hands_over_without_the_delay() {
     );
 }
 
-/// Its kernel replies and its agent does not, as behind a closed port.
+/// A node whose agent was killed still answers ARP, but no heartbeats. A firewall that blocks the heartbeat port has
+/// the same symptoms, so the peers could mistake one for the other.
 #[test]
 fn killed_agent_causes_no_report_of_a_closed_port() {
     let script = [(Duration::ZERO, SimEvent::Kill(0))];

@@ -128,8 +128,9 @@ impl<'a> VipPolicy<'a> {
                 .is_some_and(|(_, group)| skips_dad(group, Family::of(self.ip)))
     }
 
-    /// Whether `openNodePorts` turns off the port filter. For a VIP that is in no pool, a group of each Service must
-    /// set it.
+    /// Whether `openNodePorts` turns off the port filter. The setting comes from the group whose pool contains the
+    /// VIP. If no pool does, as with external IPAM, the filter is off only if every Service that shares the VIP got an
+    /// address from a group with `openNodePorts`.
     pub const fn opens_node_ports(&self) -> bool {
         self.opens_node_ports
     }

@@ -124,10 +124,16 @@ impl RackSite {
     }
 
     pub(super) async fn start_agent(&mut self, node: &str, has_tunnel: bool) -> Result<()> {
-        self.start_agent_version(&ProductVersion::current()?, node, has_tunnel).await
+        self.start_agent_version(&ProductVersion::current()?, node, has_tunnel)
+            .await
     }
 
-    pub(super) async fn start_agent_version(&mut self, version: &ProductVersion, node: &str, has_tunnel: bool) -> Result<()> {
+    pub(super) async fn start_agent_version(
+        &mut self,
+        version: &ProductVersion,
+        node: &str,
+        has_tunnel: bool,
+    ) -> Result<()> {
         let socket = node_socket(&self.lab, node, "bird=/run/purelb/bird/bird.ctl")?;
         let ipv6 = self.lab.node(node)?.ipv6.to_string();
         let mut environment = vec![
@@ -135,7 +141,10 @@ impl RackSite {
             ("PURELB_RACK_TUNNEL", if has_tunnel { "true" } else { "false" }),
         ];
         environment.extend(self.options.has_ipv6_underlay.then_some(("PURELB_HOST", ipv6.as_str())));
-        let agent = self.lab.start_agent_version_with_env(version, node, &environment).await?;
+        let agent = self
+            .lab
+            .start_agent_version_with_env(version, node, &environment)
+            .await?;
         self.agents.insert(node.to_owned(), agent);
         wait_for_ready_agent(&self.lab, node).await
     }

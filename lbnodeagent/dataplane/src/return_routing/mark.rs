@@ -1,4 +1,4 @@
-//! The eight packet mark bits that select a reply routing table.
+//! The eight packet mark bits that select a return routing table.
 //!
 //! No single bit is free on all nodes, so each mark is a combination of bits that no other program sets:
 //!
@@ -51,7 +51,7 @@ impl MarkMask {
         self.0
     }
 
-    /// The bit that is set in every reply routing mark.
+    /// The bit that is set in every return routing mark.
     pub(super) fn flag(self) -> u32 {
         self.spread(FLAG)
     }

@@ -1,7 +1,7 @@
-//! The nftables table `purelb-replies`, which marks packets for the reply routing rules.
+//! The nftables table `purelb-replies`, which marks packets for the return routing rules.
 //!
 //! Firewalls that do reverse path filtering use the packet's mark to look up its source IP. A client's IP must be
-//! looked up in a reply routing table, but a Pod's IP must be looked up in the node's normal routes. Requests are
+//! looked up in a return routing table, but a Pod's IP must be looked up in the node's normal routes. Requests are
 //! therefore marked before any firewall runs, and replies are marked after the firewalls.
 //!
 //! A conntrack mark bit, the *connection flag*, identifies the connections whose replies must be marked.
@@ -119,7 +119,7 @@ impl MarkChainWriter {
         }
     }
 
-    /// Adds the chain that turns reply routing off for a connection whose client sends directly to the node.
+    /// Adds the chain that turns return routing off for a connection whose client sends directly to the node.
     ///
     /// A client on the same link starts to bypass the gateway when it gets an ICMP redirect, which can happen in the
     /// middle of a connection. If the replies still went through the gateway, the gateway would see only one direction

@@ -1,4 +1,4 @@
-//! The routing tables and policy rules for reply routing. They are tagged with routing protocol 80, so that the agent
+//! The routing tables and policy rules for return routing. They are tagged with routing protocol 80, so that the agent
 //! can find them after a restart.
 //!
 //! The priorities below are offsets from [`RoutingSettings::rule_priority`]. A *returning request* leaves through the
@@ -406,7 +406,7 @@ fn with_destination(mut rule: RuleMessage, subnet: IpNet) -> RuleMessage {
     rule
 }
 
-/// Whether this is the shortcut rule, which lets unmarked packets skip the other reply routing rules.
+/// Whether this is the shortcut rule, which lets unmarked packets skip the other return routing rules.
 fn is_shortcut(rule: &RuleMessage) -> bool {
     rule.header.flags.contains(RuleFlags::Invert)
 }

@@ -16,8 +16,13 @@ pub const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// this many in a row.
 const MAX_GATEWAY_MISSES: u32 = 7;
 /// If no other node passes the link or gateway check, this node only reports its own failure after this many
-/// consecutive misses. Each earlier outage in the recent history raises the threshold by four.
+/// consecutive misses.
 const REPORTED_GATEWAY_MISSES: u32 = 12;
+/// Each earlier outage raises that threshold by this many misses, because a gateway that often skips replies has
+/// probably not failed.
+const EXTRA_MISSES_PER_OUTAGE: u32 = 4;
+/// Earlier outages count if they began within this many requests, which is the whole history.
+const OUTAGE_WINDOW: u32 = 63;
 /// A gateway counts as steady if it answered this many of the last 32 requests. After a long outage, that takes at
 /// least 12 s, which is enough to probe every suspect node again.
 const STEADY_GATEWAY_ANSWERS: u32 = 24;
@@ -383,7 +388,9 @@ impl SubnetMonitor {
         HealthCheck::VARIANTS.iter().copied().rfind(|check| {
             let state = self.check(*check);
             let misses = state.samples.misses_in_a_row();
-            let is_lasting = misses >= REPORTED_GATEWAY_MISSES + 4 * state.samples.gaps(63).saturating_sub(1);
+            // The latest gap is the current outage.
+            let earlier_outages = state.samples.gaps(OUTAGE_WINDOW).saturating_sub(1);
+            let is_lasting = misses >= REPORTED_GATEWAY_MISSES + EXTRA_MISSES_PER_OUTAGE * earlier_outages;
             match check {
                 _ if state.is_demoted => misses > 0,
                 HealthCheck::PacketLoss | HealthCheck::IpForward => misses > 0,

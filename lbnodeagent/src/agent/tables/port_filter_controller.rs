@@ -146,8 +146,10 @@ impl PortFilterController {
         self.filter.set_policy(vip, policy);
     }
 
-    /// Whether a host port could take the connections that kube-proxy denies. Elsewhere, kube-proxy's checks aren't
-    /// repeated, because the filter doesn't follow new Pods and ranges while the agent is down.
+    /// Whether the port filter must enforce a Service's source ranges in addition to kube-proxy. That is necessary on
+    /// a node with host ports, because a host port could accept a connection that kube-proxy would have denied.
+    ///
+    /// On other nodes, the ranges are left to kube-proxy, which stays up to date while the agent is down.
     const fn guards_against_host_ports(&self, ctx: &Context, service: &ManagedService) -> bool {
         ctx.job_results.has_host_ports && self.has_kube_proxy && !service.has_other_proxy
     }
