@@ -15,6 +15,7 @@ pub mod excess_ports;
 pub mod lbnode;
 pub mod lbnodeagent;
 pub mod limits;
+pub mod list;
 pub mod manifest;
 pub mod parsed;
 pub mod pool;

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use strum::Display;
 
+use crate::list::join_first;
 use crate::service::annotation;
 use crate::{Family, limits};
 
@@ -159,13 +160,11 @@ impl SourceRanges {
 
     /// Names the clients that the ranges admit.
     pub fn describe_clients(&self) -> String {
-        let named = self.networks.iter().take(MAX_NAMED_RANGES);
-        let named = named.map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        match self.networks.len().saturating_sub(MAX_NAMED_RANGES) {
-            _ if named.is_empty() => "the cluster's Pods and nodes".to_owned(),
-            0 => format!("the cluster's Pods and nodes, and clients in {named}"),
-            more => format!("the cluster's Pods and nodes, and clients in {named} and {more} more"),
+        if self.networks.is_empty() {
+            return "the cluster's Pods and nodes".to_owned();
         }
+        let ranges = join_first(&self.networks, MAX_NAMED_RANGES, ", ");
+        format!("the cluster's Pods and nodes, and clients in {ranges}")
     }
 }
 

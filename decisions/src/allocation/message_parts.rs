@@ -6,6 +6,7 @@ use std::fmt;
 use crds::ServiceKey;
 use crds::event::truncate;
 use crds::lbnode::MAX_TEXT_BYTES;
+use crds::list::{Omission, format_list};
 
 /// Maximum number of items that a message lists.
 pub const MAX_LISTED: usize = 8;
@@ -23,10 +24,8 @@ pub fn join_all<T: ToString>(items: impl IntoIterator<Item = T>, separator: &str
 }
 
 /// Joins the first [`MAX_LISTED`] items, with an ellipsis if there are more.
-pub fn join_limited<T: ToString>(items: &[T], separator: &str) -> String {
-    let is_truncated = items.len() > MAX_LISTED;
-    let names = items.iter().take(MAX_LISTED).map(ToString::to_string);
-    join_all(names.chain(is_truncated.then(|| "…".to_owned())), separator)
+pub fn join_limited(items: &[impl fmt::Display], separator: &str) -> String {
+    format_list(items, MAX_LISTED, separator, Omission::Ellipsis)
 }
 
 /// Truncates text that a node reported, for use in a message.

@@ -8,6 +8,7 @@ use std::io::Write as _;
 use anyhow::Context;
 use crds::event::sanitize_line;
 use crds::lbnode::DsrStatus;
+pub use crds::list::join_first;
 pub(crate) use daemon::describe_causes;
 pub(crate) use decisions::allocation::message_parts::join_all;
 use serde::Serialize;
@@ -320,17 +321,6 @@ impl TextTable {
         }
         text
     }
-}
-
-/// Joins the first `limit` items, and adds how many more there are.
-pub fn join_first<T: ToString>(items: impl IntoIterator<Item = T>, limit: usize, separator: &str) -> String {
-    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    let more = items.len().saturating_sub(limit);
-    let mut shown: Vec<String> = items.into_iter().take(limit).collect();
-    if more > 0 {
-        shown.push(format!("{more} more"));
-    }
-    shown.join(separator)
 }
 
 /// Maps node names to short, unique names. Each name is cut at its first dot, unless that creates duplicates. If the

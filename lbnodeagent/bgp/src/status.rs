@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::lbnode::{BgpSession, ESTABLISHED, RoutingDaemon, UnadvertisedReason};
+use crds::list::join_first;
 use decisions::Uptime;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -27,6 +28,8 @@ use strum::{EnumString, IntoStaticStr, VariantNames};
 /// How long a problem must persist before it is reported, or be gone before the report is cleared. A restarted daemon,
 /// for example in an upgrade, normally re-establishes its sessions within this time.
 pub const REPORT_DELAY: Duration = Duration::from_secs(10);
+/// Keeps an event readable on a node with many neighbors.
+const MAX_LISTED_NEIGHBORS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "UPPERCASE")]
@@ -272,24 +275,14 @@ impl UnadvertisedCause {
             Self::NoSession(sessions) if sessions.is_empty() => format!("{kind} has no BGP neighbor for {family}"),
             Self::NoSession(sessions) => {
                 let states = sessions.iter().map(|(neighbor, state)| format!("{neighbor}: {state}"));
-                let states = join_truncated(states);
+                let states = join_first(states, MAX_LISTED_NEIGHBORS, ", ");
                 format!("{kind} has no established {family} BGP session ({states})")
             }
             Self::NotExported(neighbors) => format!(
                 "{kind} doesn't advertise it to {}: check its interface list and export filters",
-                join_truncated(neighbors.iter().cloned())
+                join_first(neighbors.iter(), MAX_LISTED_NEIGHBORS, ", ")
             ),
         }
-    }
-}
-
-/// Joins only the first few items, so that the event stays readable on a node with many neighbors.
-fn join_truncated(mut items: impl Iterator<Item = String>) -> String {
-    const MAX_LISTED: usize = 4;
-    let listed = items.by_ref().take(MAX_LISTED).collect::<Vec<_>>().join(", ");
-    match items.count() {
-        0 => listed,
-        more => format!("{listed} and {more} more"),
     }
 }
 
@@ -599,13 +592,6 @@ mod tests {
             causes[&ip].as_ref().unwrap().message(&daemon, ip),
             "BIRD does not answer at /run/bird.ctl: connection refused"
         );
-    }
-
-    #[test]
-    fn long_neighbor_list_is_truncated() {
-        let neighbors = (1..=9).map(|number| format!("r{number}"));
-        assert_eq!(join_truncated(neighbors), "r1, r2, r3, r4 and 5 more");
-        assert_eq!(join_truncated(["r1".to_owned()].into_iter()), "r1");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use crds::annotations::{self as keys, IgnoredAnnotation, MAX_USER_VALUE_BYTES, USER_KEYS, normalize_name};
 use crds::event::{Notice, Reason, sanitize_line};
+use crds::list::join_first;
 use crds::record::ServiceRecord;
 use crds::service::{annotation, is_traffic_local};
 use crds::slim_service::MAX_PORTS;
@@ -68,12 +69,8 @@ pub fn lint_metadata(service: &Service, ledger: &Ledger) -> Option<Notice> {
     }
     remarks.extend(overridden_settings(service));
 
-    let more = remarks.len().saturating_sub(MAX_WARNINGS_PER_EVENT);
-    remarks.truncate(MAX_WARNINGS_PER_EVENT);
-    if more > 0 {
-        remarks.push(format!("and {more} more"));
-    }
-    (!remarks.is_empty()).then(|| Notice::warning(Reason::AnnotationIgnored, remarks.join("; ")))
+    let message = join_first(remarks, MAX_WARNINGS_PER_EVENT, "; ");
+    (!message.is_empty()).then(|| Notice::warning(Reason::AnnotationIgnored, message))
 }
 
 /// Builds a warning event about the limits that a LoadBalancer Service exceeds. Returns `None` if there are none.

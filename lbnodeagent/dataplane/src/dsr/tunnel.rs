@@ -20,6 +20,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use crds::list::join_first;
 use crds::{Family, limits};
 use decisions::Uptime;
 
@@ -261,7 +262,8 @@ impl TunnelPlanner {
             let has_fault = |hop| self.health.fault(hop).is_some_and(|fault| faults.contains(&fault));
             let is_affected = |peer: &&TunnelPeer| FAMILIES.iter().any(|family| has_fault((peer.number, *family)));
             let affected = peers.iter().filter(|peer| peer.has_agent).filter(is_affected);
-            join_names(&affected.map(|peer| peer.name.as_str()).collect::<Vec<_>>())
+            let names = join_first(affected.map(|peer| peer.name.as_str()), MAX_LISTED_NODES, ", ");
+            (!names.is_empty()).then_some(names)
         };
 
         let mut messages = Vec::new();
@@ -285,14 +287,5 @@ impl TunnelPlanner {
             ));
         }
         messages
-    }
-}
-
-fn join_names(names: &[&str]) -> Option<String> {
-    let (listed, others) = names.split_at(names.len().min(MAX_LISTED_NODES));
-    match (listed.join(", "), others.len()) {
-        _ if names.is_empty() => None,
-        (listed, 0) => Some(listed),
-        (listed, count) => Some(format!("{listed} and {count} more")),
     }
 }
