@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
 
-use decisions::Uptime;
+use decisions::{Uptime, backoff_delay};
 
 use crate::api_request::ApiError;
 
@@ -84,7 +84,7 @@ impl Backoff {
                 (self.failures, MAX_UNREACHABLE_BACKOFF)
             }
         };
-        let ceiling = MIN_BACKOFF.saturating_mul(1 << repeats.min(10)).min(max_delay);
+        let ceiling = backoff_delay(MIN_BACKOFF, max_delay, repeats);
         self.failures = self.failures.saturating_add(1);
 
         let jittered = ceiling / 2 + (ceiling / 2).mul_f64(self.rng.f64());

@@ -2,6 +2,7 @@
 //! This crate uses no clock, socket or API server, and compiles on every operating system.
 
 pub mod allocation;
+mod backoff;
 pub mod endpoint_slice;
 #[cfg(test)]
 mod fixtures;
@@ -12,4 +13,5 @@ pub mod outage;
 pub mod placement;
 mod uptime;
 
+pub use backoff::backoff_delay;
 pub use uptime::Uptime;

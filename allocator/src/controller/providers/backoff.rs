@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use decisions::Uptime;
+use decisions::{Uptime, backoff_delay};
 
 use crate::controller::context::Context;
 use crate::controller::timer_key::{ProviderCallKey, ProviderMethod, TimerKey};
@@ -35,7 +35,7 @@ impl ProviderBackoffs {
             _ => PERSISTENT_BACKOFF,
         };
         let failures = self.0.get(&call).map_or(0, |backoff| backoff.failures);
-        let until = ctx.now.uptime + first.saturating_mul(1 << failures.min(10)).min(longest);
+        let until = ctx.now.uptime + backoff_delay(first, longest, failures);
 
         ctx.timers.set(TimerKey::RetryProviderCall(call.clone()), until);
         let failures = failures + 1;

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::Uptime;
+use decisions::{Uptime, backoff_delay};
 
 use super::client_retry::{ClientRetry, EARLY_RETRY_DELAY, RETRY_PROBATION};
 use super::counters::{CounterValues, FlowCounter};
@@ -29,7 +29,8 @@ const PROBES_PER_ROUND: usize = 4;
 /// The path to a peer counts as failed after this many consecutive missed probes. One miss isn't enough, because the
 /// peer may still be writing its DSR table.
 pub(super) const MAX_MISSED_PROBES: u32 = 3;
-/// The longest time between probes of a failed path.
+/// The shortest and the longest time between probes of a failed path.
+const MIN_PROBE_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_PROBE_BACKOFF: Duration = Duration::from_mins(1);
 /// How long VIPs with the `Local` policy are still kept on nodes with Pods after a failed path has recovered.
 const PROBE_HOLD_DOWN: Duration = Duration::from_secs(30);
@@ -129,7 +130,7 @@ impl HopProbeState {
     /// or if the last probe was missed and the backoff has elapsed.
     fn needs_probe_now(&self, now: Uptime) -> bool {
         let backoff = match self.misses.checked_sub(MAX_MISSED_PROBES) {
-            Some(failures) => Duration::from_secs(2 << failures.min(8)).min(MAX_PROBE_BACKOFF),
+            Some(failures) => backoff_delay(MIN_PROBE_BACKOFF, MAX_PROBE_BACKOFF, failures),
             None => Duration::ZERO,
         };
         self.probed_at

@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::Uptime;
 use decisions::placement::peer_state::LinkProbe;
+use decisions::{Uptime, backoff_delay};
 use linux::neighbor::frame::Mac;
 
 /// How long to wait for a reply, which is also the minimum time between two packets.
@@ -136,7 +136,7 @@ pub(super) fn retry_delay(misses: u32, limit: Duration) -> Duration {
     if misses < MAX_MISSES {
         return Duration::ZERO;
     }
-    limit.min(REPLY_TIMEOUT * 2_u32.saturating_pow(misses - MAX_MISSES))
+    backoff_delay(REPLY_TIMEOUT, limit, misses - MAX_MISSES)
 }
 
 const fn peer_key((link, packet): &LinkProbe) -> PeerKey {

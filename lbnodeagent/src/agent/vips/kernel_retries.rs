@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::Uptime;
 use decisions::placement::reconcile_scope::ReconcileScope;
+use decisions::{Uptime, backoff_delay};
 use linux::kernel::{AddressChange, AddressChangeResult};
 
 use crate::agent::effect_queue::{EffectQueue, RETRY_DELAY};
@@ -22,7 +22,8 @@ pub(super) struct KernelRetries {
 struct RefusedAddressChange {
     change: AddressChange,
     error: String,
-    backoff: Duration,
+    /// How often the kernel had rejected the same change before.
+    earlier_failures: u32,
     retry_at: Uptime,
 }
 
@@ -71,12 +72,12 @@ impl KernelRetries {
             let Err(error) = result else { continue };
             let (_, ip) = change.key();
             let before = refused_before.get(&ip).filter(|before| before.change == *change);
-            let backoff = before.map_or(RETRY_DELAY, |before| (before.backoff * 2).min(MAX_RETRY_DELAY));
+            let earlier_failures = before.map_or(0, |before| before.earlier_failures.saturating_add(1));
             let refused = RefusedAddressChange {
                 change: *change,
                 error: error.to_string(),
-                backoff,
-                retry_at: now + backoff,
+                earlier_failures,
+                retry_at: now + backoff_delay(RETRY_DELAY, MAX_RETRY_DELAY, earlier_failures),
             };
             self.refused.insert(ip, refused);
         }
