@@ -35,7 +35,7 @@ use linux::kernel::{
 };
 use linux::neighbor::{AnnounceSchedule, AnnounceTarget, NeighborAnnouncer};
 use linux::reannounce::AnnouncedVips;
-use linux::{conflict_probe, foreign_claims, router_solicitation};
+use linux::{conflict_probe, foreign_claims, router_solicitation, sysctl};
 use liveness::allowlist::PeerAllowlist;
 use liveness::dead_nodes::prober::probe_host;
 use liveness::detector::packet::PacketKeys;
@@ -255,29 +255,16 @@ fn process_generation() -> u64 {
     since_epoch.map_or(1, |since_epoch| since_epoch.as_secs().max(1))
 }
 
-/// Returns the `interfaces` on which the kernel answers ARP requests for the addresses of other interfaces. That
-/// requires `arp_ignore` to be 0 both on the interface and in `all`. The result is empty unless kube-proxy runs in IPVS
-/// mode, which saves reading the settings in every full sync.
+/// Returns the `interfaces` on which the kernel answers ARP requests for the addresses of other interfaces. The result
+/// is empty unless kube-proxy runs in IPVS mode, which saves reading the settings in every full sync.
 fn arp_flux_interfaces(interfaces: &[String]) -> BTreeSet<String> {
-    if !kube_proxy::is_ipvs_mode() {
+    if !kube_proxy::is_ipvs_mode() || !sysctl::answers_arp_for_any_address("all") {
         return BTreeSet::new();
     }
-
-    let conf = std::path::Path::new("/proc/sys/net/ipv4/conf");
-    let answers_any_address = |interface: &str| {
-        let value = std::fs::read_to_string(conf.join(interface).join("arp_ignore"));
-        value.is_ok_and(|value| value.trim() == "0")
-    };
-
-    if !answers_any_address("all") {
-        return BTreeSet::new();
-    }
-
-    interfaces
+    let answering = interfaces
         .iter()
-        .filter(|name| answers_any_address(name))
-        .cloned()
-        .collect()
+        .filter(|name| sysctl::answers_arp_for_any_address(name));
+    answering.cloned().collect()
 }
 
 /// The implementation of [`HostOperations`] for the Linux node that this process runs on.
@@ -353,7 +340,7 @@ impl HostOperations for LinuxHost<'_> {
     }
 
     fn breaks_arp(&mut self, interface: &str, is_numbered: bool) -> bool {
-        linux::sysctl::breaks_arp_for_hidden_vips(interface, is_numbered)
+        sysctl::breaks_arp_for_hidden_vips(interface, is_numbered)
     }
 
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome {

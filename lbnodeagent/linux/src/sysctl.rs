@@ -14,19 +14,56 @@ pub fn has_reverse_path_filter(interface: &str) -> bool {
 /// The value of an IPv4 setting that applies to an interface: the greater of its own and that of `all`.
 fn read_ipv4_setting(interface: &str, setting: &str) -> Option<u64> {
     let [all, own] = ["all", interface].map(|name| read_sysctl(&format!("ipv4/conf/{name}/{setting}")));
-    all.max(own)
+    Some(all?.max(own?))
 }
 
-pub fn read_arp_ignore(interface: &str) -> Option<u64> {
-    read_ipv4_setting(interface, "arp_ignore")
+/// Which ARP requests the kernel ignores on an interface (see `arp_ignore` in its ip-sysctl documentation).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ArpIgnore {
+    Nothing,
+    /// Requests for the addresses of other interfaces.
+    OtherInterfaces,
+    /// Those, and requests from senders outside the address's subnet.
+    OtherSubnets,
+    /// Requests for addresses with host scope, which VIPs never have.
+    HostScope,
+    Everything,
 }
 
-/// Whether a sysctl would break ARP for a hidden VIP on an interface.
+/// Returns `None` if the interface doesn't exist, or has a reserved value.
+fn read_arp_ignore(interface: &str) -> Option<ArpIgnore> {
+    match read_ipv4_setting(interface, "arp_ignore")? {
+        0 => Some(ArpIgnore::Nothing),
+        1 => Some(ArpIgnore::OtherInterfaces),
+        2 => Some(ArpIgnore::OtherSubnets),
+        3 => Some(ArpIgnore::HostScope),
+        8 => Some(ArpIgnore::Everything),
+        _ => None,
+    }
+}
+
+/// Whether the kernel answers ARP requests on an interface for all of the node's addresses.
+pub fn answers_arp_for_any_address(interface: &str) -> bool {
+    read_arp_ignore(interface) == Some(ArpIgnore::Nothing)
+}
+
+/// Whether the kernel ignores ARP requests for an interface's /32 addresses, whose subnet contains no sender.
+pub fn ignores_arp_for_host_addresses(interface: &str) -> bool {
+    matches!(
+        read_arp_ignore(interface),
+        Some(ArpIgnore::OtherSubnets | ArpIgnore::Everything)
+    )
+}
+
+/// Whether a sysctl would break ARP on an interface for a hidden VIP, which is on another interface.
 ///
-/// The `arp_ignore` values 1 and 2 require the address to be on that interface, and 8 stops all replies. With
-/// `arp_announce`, an interface without an IPv4 address sends its requests from the node IP, which strict neighbours
-/// ignore.
+/// With `arp_announce`, an interface without an IPv4 address sends its requests from the node IP, which strict
+/// neighbours ignore.
 pub fn breaks_arp_for_hidden_vips(interface: &str, is_numbered: bool) -> bool {
-    matches!(read_arp_ignore(interface), Some(1 | 2 | 8))
-        || (!is_numbered && read_ipv4_setting(interface, "arp_announce") > Some(0))
+    use ArpIgnore::{Everything, OtherInterfaces, OtherSubnets};
+
+    matches!(
+        read_arp_ignore(interface),
+        Some(OtherInterfaces | OtherSubnets | Everything)
+    ) || (!is_numbered && read_ipv4_setting(interface, "arp_announce") > Some(0))
 }

@@ -7,15 +7,10 @@ use std::net::IpAddr;
 use linux::kernel::BatchSocket;
 use linux::neighbor::frame::arp_request;
 use linux::neighbor::{AnnounceTarget, NeighborAnnouncer};
-use linux::sysctl::has_reverse_path_filter;
-use linux::sysctl::read_sysctl;
+use linux::sysctl::{has_reverse_path_filter, ignores_arp_for_host_addresses};
 use rtnetlink::packet_route::neighbour::NeighbourState::{Noarp, Permanent, Reachable};
 
 use super::gateway_check::resolve_neighbor;
-
-/// The `arp_ignore` values that stop the kernel from replying to ARP requests for a /32 address (see the kernel's
-/// ip-sysctl documentation).
-const SILENT_ARP_IGNORE: [u64; 2] = [2, 8];
 
 /// An IPv4 subnet in which the node announces VIPs but has no address of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,10 +38,9 @@ pub fn check_subnets(subnets: &[UnnumberedSubnet], turn: usize) -> LinkSysctls {
     let in_turn = subnets.iter().cycle().skip(turn % subnets.len().max(1));
     in_turn.take(subnets.len()).find_map(request_gateway);
 
-    let silent = subnets.iter().filter(|subnet| {
-        let [all, own] = ["all", &subnet.interface].map(|name| read_sysctl(&format!("ipv4/conf/{name}/arp_ignore")));
-        all.max(own).is_some_and(|value| SILENT_ARP_IGNORE.contains(&value))
-    });
+    let silent = subnets
+        .iter()
+        .filter(|subnet| ignores_arp_for_host_addresses(&subnet.interface));
     let filtering = subnets
         .iter()
         .filter(|subnet| has_reverse_path_filter(&subnet.interface));
