@@ -16,7 +16,6 @@ use daemon::{
 };
 use dataplane::dsr::DsrCheckResult;
 use dataplane::dsr::health::HopProbe;
-use dataplane::health_prober::HealthProber;
 use dataplane::port_filter::writer::PortFilterWriter;
 use dataplane::return_routing::{arp_check, gateway_check};
 use dataplane::table_change::{TableChange, read_fingerprint};
@@ -42,6 +41,7 @@ use liveness::detector::packet::PacketKeys;
 use liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTimings};
 use liveness::gossip::{GOSSIP_PORT, GossipConfig, GossipKeys, LiveMembers, Membership, NodeMeta, PeerAddresses};
 use liveness::health::round::{HealthReadings, HealthRound};
+use liveness::health_prober::HealthProber;
 use liveness::isolation;
 use liveness::source_selector::SourceSelector;
 use tokio::sync::broadcast::error::RecvError;
@@ -99,7 +99,7 @@ async fn run_event_loop(
         .with_counters_and_rate(metrics.announcements.clone(), settings.arp_burst_rate);
     let allowlist = PeerAllowlist::default();
     let sources = SourceSelector::new(allowlist.clone());
-    let health_prober = HealthProber::open(PacketKeys::new(&keys), sources.clone())
+    let health_prober = HealthProber::open(PacketKeys::new(&keys), sources.clone(), dsr::hop_probe::probe_firewall)
         .context("checking the links; the agent needs NET_RAW")?;
 
     let (members, live_members) = Membership::start(GossipConfig {

@@ -23,9 +23,7 @@ macro_rules! rules {
 
 pub mod dsr;
 mod endpoint_lookup;
-pub mod health_prober;
 pub mod host_ports;
-pub(crate) mod host_reader;
 pub mod kube_proxy;
 pub mod owned_table;
 pub mod pod_bypass;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::io;
 
 use crds::Family;
+use linux::sysctl::is_conntrack_active;
 
 use crate::dsr::TableUpdate;
 use crate::dsr::tunnel::TunnelChange;
-use crate::host_reader::is_conntrack_active;
 use crate::kube_proxy::masquerade_mark;
 use crate::owned_table::{OwnedTable, TableFingerprint};
 use crate::pod_bypass::table_updates::BypassTableUpdate;

@@ -21,7 +21,7 @@ mod routed_vips;
 pub use decisions::placement::kernel::*;
 
 pub use self::address_changes::{AddAddressOutcome, AddressChangeResult};
-pub use self::batch_socket::{BatchSocket, connect_netlink, send_and_receive, split_messages};
+pub use self::batch_socket::{BatchSocket, address_family, connect_netlink, send_and_receive, split_messages};
 pub use self::dummy_link::{DummyKind, DummyLink, veth_peer_name};
 pub use self::netlink_client::{AddressMark, KernelClient, KernelError};
 pub use self::parse::routes as parse_routes;

@@ -11,6 +11,17 @@ pub fn has_reverse_path_filter(interface: &str) -> bool {
     read_ipv4_setting(interface, "rp_filter") > Some(0)
 }
 
+/// The number of connections that the kernel tracks.
+pub fn read_conntrack_count() -> Option<u64> {
+    read_sysctl("netfilter/nf_conntrack_count")
+}
+
+/// Whether connection tracking is active on this node. The kernel turns it on as soon as any rule needs it, as
+/// kube-proxy's rules do.
+pub fn is_conntrack_active() -> bool {
+    read_conntrack_count().is_some_and(|count| count > 0)
+}
+
 /// The value of an IPv4 setting that applies to an interface: the greater of its own and that of `all`.
 fn read_ipv4_setting(interface: &str, setting: &str) -> Option<u64> {
     let [all, own] = ["all", interface].map(|name| read_sysctl(&format!("ipv4/conf/{name}/{setting}")));

@@ -81,7 +81,7 @@ pub async fn run_probes(
 /// Probes are sent, as needed, to a dummy address, to remote Pods, to local Pods, and to remote Pods with kube-proxy's
 /// masquerade mark set. Returns `None` if the DSR table is missing, or if a verdict needs a Pod and no Pod can be
 /// probed.
-pub(crate) fn probe_firewall(socket: &NeighborAnnouncer, family: Family, query: &HostQuery) -> Option<FirewallReading> {
+pub fn probe_firewall(socket: &NeighborAnnouncer, family: Family, query: &HostQuery) -> Option<FirewallReading> {
     let passes_any = |targets: &[IpAddr], mark| {
         let mut results = targets
             .iter()

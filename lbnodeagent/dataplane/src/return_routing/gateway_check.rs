@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 
 use crds::Family;
 use decisions::placement::reconcile_scope::LinkAddress;
-use linux::kernel::BatchSocket;
+use linux::kernel::{BatchSocket, address_family};
 use rtnetlink::packet_core::NLM_F_CREATE;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
-
-use super::policy::address_family;
 
 /// Returns the gateways that haven't replied to the kernel's latest ARP or NDP requests.
 ///

@@ -19,12 +19,11 @@ use std::net::IpAddr;
 
 use crds::Family;
 use ipnet::IpNet;
-use linux::kernel::{ADDRESS_PROTOCOL, BatchSocket};
+use linux::kernel::{ADDRESS_PROTOCOL, BatchSocket, address_family};
 use linux::netfilter::uapi::{IFLA_INET_CONF, IPV4_DEVCONF_SRC_VMARK};
 use linux::sysctl::read_sysctl;
 use nix::errno::Errno;
 use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE};
-use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::RouteNetlinkMessage::{self, DelRoute, DelRule, GetRoute, GetRule, NewRoute, NewRule};
 use rtnetlink::packet_route::link::{AfSpecInet, AfSpecUnspec, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::{
@@ -220,13 +219,6 @@ fn is_in_own_table(route: &RouteMessage) -> bool {
 fn has_errno(error: &io::Error, errnos: &[Errno]) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw);
     errno.is_some_and(|errno| errnos.contains(&errno))
-}
-
-pub(crate) const fn address_family(family: Family) -> AddressFamily {
-    match family {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
-    }
 }
 
 fn table_id(settings: RoutingSettings, number: u8) -> u32 {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
 
+use crds::Family;
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkMessage,
     NetlinkPayload,
@@ -19,6 +20,14 @@ use rtnetlink::sys::{Socket, SocketAddr};
 const MAX_BATCH_SIZE: usize = 64;
 /// The kernel never sends a dump datagram that is larger than this.
 const DUMP_BUFFER_BYTES: usize = 64 << 10;
+
+/// The netlink value of an IP family.
+pub const fn address_family(family: Family) -> AddressFamily {
+    match family {
+        Family::V4 => AddressFamily::Inet,
+        Family::V6 => AddressFamily::Inet6,
+    }
+}
 
 /// A netlink socket and its next sequence number. The kernel queues its response before the `send` call returns, so
 /// reads never have to wait.

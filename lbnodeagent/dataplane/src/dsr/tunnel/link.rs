@@ -14,7 +14,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
 use crds::Family;
-use linux::kernel::BatchSocket;
+use linux::kernel::{BatchSocket, address_family};
 use linux::neighbor::frame::Mac;
 use linux::netfilter::parse_address;
 use linux::netfilter::uapi::IFLA_INET_CONF;
@@ -40,7 +40,6 @@ use super::addresses::{
     next_hop_network,
 };
 use super::config::VxlanLink;
-use crate::return_routing::policy::address_family;
 
 /// The outer source ports. There are enough to spread flows over the network's paths, and few enough that flow queries
 /// don't fill the conntrack table.

@@ -5,30 +5,25 @@ use std::io;
 use std::net::IpAddr;
 
 use crds::Family;
-use linux::kernel::{ADDRESS_PROTOCOL, BatchSocket, DefaultRoute, parse_routes};
-use linux::neighbor::NeighborAnnouncer;
-use linux::sysctl::read_sysctl;
-use liveness::health::round::{HostQuery, HostReading, PodNextHops};
+use linux::kernel::{ADDRESS_PROTOCOL, BatchSocket, DefaultRoute, address_family, parse_routes};
+use linux::sysctl::{read_conntrack_count, read_sysctl};
 use rtnetlink::packet_route::RouteNetlinkMessage::{GetLink, GetRoute, NewLink, NewRoute};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::{RouteFlags, RouteMessage, RouteProtocol, RouteType};
 
-use crate::dsr::hop_probe::probe_firewall;
-use crate::return_routing::policy::address_family;
+use crate::health::round::{FirewallReading, HostQuery, HostReading, PodNextHops};
 
 /// Longest prefix that still counts as a default route. This includes substitutes such as `0.0.0.0/1` and `2000::/3`.
 const MAX_WIDE_PREFIX_LEN: u8 = 3;
-const CONNTRACK_COUNT: &str = "netfilter/nf_conntrack_count";
 
-pub(crate) fn read_host(socket: &NeighborAnnouncer, family: Family, query: &HostQuery) -> HostReading {
-    let table = read_sysctl(CONNTRACK_COUNT).zip(read_sysctl("netfilter/nf_conntrack_max"));
+pub(crate) fn read_host(family: Family, query: &HostQuery, firewall: Option<FirewallReading>) -> HostReading {
+    let table = read_conntrack_count().zip(read_sysctl("netfilter/nf_conntrack_max"));
     let pod_route = |pod: &IpAddr| Some((*pod, has_own_route(*pod)?));
-    let firewall = query.probes_firewall.then(|| probe_firewall(socket, family, query));
     // If the routes can't be read, the node must not appear to have no router.
     let finds_router = |pod_hops| has_router(family, pod_hops).unwrap_or(true);
 
     HostReading {
-        firewall: firewall.flatten(),
+        firewall,
         has_router: query.pod_next_hops.as_ref().is_some_and(finds_router),
         pod_routes: query.remote_pods.iter().filter_map(pod_route).collect(),
         is_conntrack_full: table.is_some_and(|(count, max)| max > 0 && count >= max - max / 100),
@@ -58,12 +53,6 @@ fn has_router(family: Family, pod_hops: &PodNextHops) -> io::Result<bool> {
 fn has_own_route(ip: IpAddr) -> Option<bool> {
     let route = BatchSocket::open().ok()?.query_route(ip, RouteFlags::FibMatch);
     Some(route.is_some_and(|route| route.header.destination_prefix_length > 0))
-}
-
-/// Whether connection tracking is active on this node. The kernel turns it on as soon as any rule needs it, as
-/// kube-proxy's rules do.
-pub(crate) fn is_conntrack_active() -> bool {
-    read_sysctl(CONNTRACK_COUNT).is_some_and(|count| count > 0)
 }
 
 /// Whether the kernel refuses to forward packets that arrive on an interface. IPv4 has a setting per interface. IPv6

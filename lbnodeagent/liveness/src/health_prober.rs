@@ -1,4 +1,4 @@
-//! Sends the probes and reads the kernel state for each round of the health checks in [`liveness::health`].
+//! Sends the probes and reads the kernel state for each round of the health checks in [`crate::health`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,17 +11,19 @@ use decisions::placement::reconcile_scope::LinkAddress;
 use linux::neighbor::NeighborAnnouncer;
 use linux::neighbor::claim_listener::{BEACON_ADDRESS, ClaimListener, wait_for_any};
 use linux::neighbor::frame::{Mac, arp_request, solicitation};
-use liveness::detector::DETECTOR_PORT;
-use liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
-use liveness::health::round::{EchoCount, HealthReadings, HealthRound, NeighborRequest};
-use liveness::listen_sockets;
-use liveness::source_selector::SourceSelector;
 use socket2::Type;
 use tokio::time::{Instant, timeout_at};
 
-use crate::host_reader;
+use crate::detector::DETECTOR_PORT;
+use crate::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
+use crate::health::round::{EchoCount, FirewallReading, HealthReadings, HealthRound, HostQuery, NeighborRequest};
+use crate::source_selector::SourceSelector;
+use crate::{host_reader, listen_sockets};
 
 const MAX_FRAMES_PER_READ: usize = 512;
+
+/// Tests whether the node's firewall passes routed packets. It is passed in, because it needs the DSR table.
+pub type FirewallProbe = fn(&NeighborAnnouncer, Family, &HostQuery) -> Option<FirewallReading>;
 
 #[derive(Debug)]
 pub struct HealthProber {
@@ -35,6 +37,7 @@ pub struct HealthProber {
     macs: BTreeMap<LinkAddress, Option<Mac>>,
     udp_sockets: BTreeMap<Family, UdpSocket>,
     sources: SourceSelector,
+    probe_firewall: FirewallProbe,
     keys: PacketKeys,
     session: u64,
     sequence: u64,
@@ -45,7 +48,7 @@ pub struct HealthProber {
 }
 
 impl HealthProber {
-    pub fn open(keys: PacketKeys, sources: SourceSelector) -> io::Result<Self> {
+    pub fn open(keys: PacketKeys, sources: SourceSelector, probe_firewall: FirewallProbe) -> io::Result<Self> {
         let sockets = listen_sockets::wildcard_addresses(0).into_iter().filter_map(|address| {
             let socket = listen_sockets::bind(address, Type::DGRAM).ok()?;
             Some((Family::of(address.ip()), socket.into()))
@@ -57,6 +60,7 @@ impl HealthProber {
             macs: BTreeMap::new(),
             udp_sockets: sockets.collect(),
             sources,
+            probe_firewall,
             keys,
             session: getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?,
             sequence: 0,
@@ -73,7 +77,11 @@ impl HealthProber {
         self.pending_echoes.clear();
 
         let is_off = |(family, name): &&(Family, String)| host_reader::is_forwarding_off(*family, name);
-        let read_host = |(family, query): (&Family, _)| (*family, host_reader::read_host(socket, *family, query));
+        let probe_firewall = self.probe_firewall;
+        let read_host = |(family, query): (&Family, &HostQuery)| {
+            let firewall = query.probes_firewall.then(|| probe_firewall(socket, *family, query));
+            (*family, host_reader::read_host(*family, query, firewall.flatten()))
+        };
         let read_traffic = || host_reader::read_traffic(&round.interfaces);
         HealthReadings {
             answers: std::mem::take(&mut self.answers),
