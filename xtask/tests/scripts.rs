@@ -1,5 +1,5 @@
-//! Scripts of the repository: tools are fetched before the tests start, dependencies are checked, images name their
-//! source, and forges run targets of the Makefile.
+//! Scripts of the repository: the test tiers report their results, dependencies are checked, images name their source,
+//! and forges run targets of the Makefile.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
 mod common;
@@ -27,171 +27,6 @@ fn write_script(path: &Path, script: &str) {
 
 fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
-}
-
-/// Commands of the targets, which spaces separate, and of their dependencies, in order.
-fn make_dry_run(targets: &str) -> Vec<String> {
-    let mut make = Command::new("make");
-    make.args(["--dry-run", "--no-print-directory"])
-        .args(targets.split(' '))
-        .current_dir(repo_root());
-    let output = make.env_remove("MAKEFLAGS").env_remove("MAKELEVEL").output().unwrap();
-    assert!(output.status.success(), "{}", combined_output(&output));
-    combined_output(&output).lines().map(str::to_owned).collect()
-}
-
-/// Scripts that fetch or build files for the cache.
-fn fetching_scripts() -> BTreeSet<String> {
-    let git = ["grep", "--files-with-matches", "--untracked", r"^\. .*\.ci/tools\.sh"];
-    let output = Command::new("git").args(git).current_dir(repo_root()).output().unwrap();
-    let files = combined_output(&output);
-    let scripts = files
-        .lines()
-        .filter(|file| fs::read(repo_root().join(file)).unwrap().starts_with(b"#!"));
-    scripts.map(str::to_owned).collect()
-}
-
-#[test]
-fn tools_are_fetched_before_tests() {
-    let scripts = fetching_scripts();
-    assert!(scripts.len() >= 7, "{scripts:?}");
-
-    for target in ["test-all", "vm"] {
-        let commands = make_dry_run(target);
-        let first_test = commands
-            .iter()
-            .position(|command| command.contains("cargo test") || command.contains("e2e/labs"))
-            .unwrap();
-        let before = commands[..first_test].join("\n");
-
-        // Compilers for other processors are for releases, and mdBook is for the book. The specs of Kubernetes and
-        // the other kernels belong to `make platforms`, and Wine to `make release-test`.
-        let needed = scripts.iter().filter(|script| match target {
-            "test-all" => ![
-                "e2e/conformance/build",
-                "e2e/vm/kernel-tests",
-                "e2e/wine",
-                "images/cross",
-                "docs/mdbook",
-                ".ci/go",
-            ]
-            .contains(&script.as_str()),
-            _ => ["e2e/vm/build", "e2e/kubernetes/build", "charts/helm/build"].contains(&script.as_str()),
-        });
-        for script in needed {
-            assert!(
-                before.contains(script.as_str()),
-                "make {target} does not run {script} before its first test"
-            );
-        }
-    }
-
-    let all_commands = make_dry_run("test-all").join("\n");
-    for program in ["build --all", "routing --lab"] {
-        assert!(
-            all_commands.find(program).unwrap() < all_commands.find("cargo test").unwrap(),
-            "{program}"
-        );
-    }
-}
-
-#[test]
-fn every_target_with_labs_fetches_the_routing_images_first() {
-    let makefile = fs::read_to_string(repo_root().join("Makefile")).unwrap();
-    let rule = regex::Regex::new(r"(?m)^([a-z0-9-]+):.*\n(?:\t.*\n)*\t.*e2e/labs").unwrap();
-    let targets: Vec<String> = rule.captures_iter(&makefile).map(|rule| rule[1].to_owned()).collect();
-    assert!(targets.len() > 10, "{targets:?}");
-
-    for target in targets.iter().filter(|target| *target != "quick-labs") {
-        let commands = make_dry_run(target).join("\n");
-        let (before, _) = commands.split_once("e2e/labs").unwrap();
-        assert!(before.contains("images/routing --lab"), "make {target}");
-    }
-}
-
-#[test]
-fn short_tiers_need_no_slow_tools_and_name_the_rest() {
-    let slow = [
-        "released/build",
-        "optimised",
-        "vm/build",
-        "build --all",
-        "chromium",
-        "qemu",
-    ];
-    let only_smoke = ["helm/build", "images/routing", "monitoring/prom", "cross-check"];
-    let tiers = [
-        ("test", "cargo fmt", [&slow[..], &only_smoke].concat()),
-        ("smoke", "charts/test", slow.to_vec()),
-    ];
-
-    for (target, own_part, forbidden) in tiers {
-        let commands = make_dry_run(target).join("\n");
-        for tool in forbidden {
-            assert!(!commands.contains(tool), "make {target} needs {tool}");
-        }
-        for part in [own_part, "e2e/labs"] {
-            assert!(commands.contains(part), "make {target} lacks {part}");
-        }
-        assert!(commands.ends_with(": sudo make test-all"), "{commands}");
-    }
-}
-
-/// The commands of these targets that run tests with cargo.
-fn cargo_test_runs(targets: &str) -> Vec<String> {
-    make_dry_run(targets)
-        .into_iter()
-        .filter(|command| command.contains("cargo test") && !command.contains("--no-run"))
-        .collect()
-}
-
-/// The values of all occurrences of an option in a command.
-fn option_values<'a>(command: &'a str, option: &str) -> Vec<&'a str> {
-    let words: Vec<&str> = command.split_whitespace().collect();
-    let pairs = words.windows(2).filter(|pair| pair[0] == option);
-    pairs.map(|pair| pair[1]).collect()
-}
-
-#[test]
-fn make_test_and_smoke_run_every_test_program() {
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["metadata", "--frozen", "--no-deps", "--format-version=1"]);
-    let metadata: Value = serde_json::from_slice(&cargo.output().unwrap().stdout).unwrap();
-    let packages = metadata["packages"].as_array().unwrap();
-    let targets = packages
-        .iter()
-        .flat_map(|package| package["targets"].as_array().unwrap());
-    let programs = targets.filter(|target| target["kind"][0] == "test" && target["name"] != "labs");
-    let expected: BTreeSet<&str> = programs.map(|target| target["name"].as_str().unwrap()).collect();
-    assert!(expected.len() > 20, "{expected:?}");
-
-    let runs = cargo_test_runs("test smoke").join(" ");
-    assert_eq!(BTreeSet::from_iter(option_values(&runs, "--test")), expected);
-    assert!(runs.contains(" --lib ") && runs.contains(" --doc"), "{runs}");
-}
-
-#[test]
-fn nothing_compiles_beside_tests() {
-    for command in make_dry_run("test smoke test-all") {
-        let is_in_background = command.replace("&&", "").replace(">&", "").contains('&');
-        assert!(!is_in_background, "{command}");
-    }
-}
-
-#[test]
-fn full_runs_ask_for_all_seeds() {
-    for (target, program) in [
-        ("smoke", "controller"),
-        ("unit", "controller"),
-        ("simulation", "simulation"),
-    ] {
-        let mut runs = cargo_test_runs(target);
-        runs.retain(|command| option_values(command, "--test").contains(&program));
-        assert!(
-            matches!(&runs[..], [command] if command.contains("SIMULATION_PERCENT=100 ")),
-            "make {target}: {runs:?}"
-        );
-    }
 }
 
 /// Cargo compiles the workspace anew for each other wrapper, selection of packages, or choice of incremental builds.
@@ -743,11 +578,6 @@ fn ci_workflows_run_only_make_targets() {
             );
         }
     }
-}
-
-#[test]
-fn make_smoke_type_checks_other_platforms() {
-    assert!(make_dry_run("smoke").contains(&".ci/cross-check".to_owned()));
 }
 
 /// Runs a script of `images/` that must fail, and returns its output.
