@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use anyhow::{Result, bail};
 use crds::state::AgentState;
 use kube::ResourceExt;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_with::skip_serializing_none;
 
 use crate::output::render::{
@@ -33,8 +33,7 @@ pub struct NodeRow {
     pub(crate) ready: bool,
     /// Whether the other nodes can't reach this node. If so, its last report and `ready` may be minutes out of date.
     pub(crate) unreachable: bool,
-    /// The state of the node's agent: `speaking`, `silent`, `stopped` or `missing`.
-    pub(crate) agent: String,
+    pub(crate) agent: AgentColumn,
     pub(crate) version: String,
     pub(crate) members: u32,
     pub(crate) configuration: Option<String>,
@@ -57,6 +56,46 @@ pub struct NodeRow {
     pub(crate) problem: Option<String>,
     #[serde(rename = "well")]
     pub(crate) is_healthy: bool,
+}
+
+/// The state of a node's agent in a [`NodeRow`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum AgentColumn {
+    Running,
+    /// The agent is down. Has the age of its last report in seconds, if the row shows it.
+    Silent(Option<i64>),
+    Stopped,
+    #[default]
+    Missing,
+}
+
+impl AgentColumn {
+    pub(crate) const fn without_age(self) -> Self {
+        match self {
+            Self::Silent(_) => Self::Silent(None),
+            other => other,
+        }
+    }
+
+    fn text(self) -> String {
+        match self {
+            Self::Running => "running".to_owned(),
+            Self::Silent(Some(seconds)) => format!("silent {}", format_age(seconds)),
+            Self::Silent(None) => "silent".to_owned(),
+            Self::Stopped => "stopped".to_owned(),
+            Self::Missing => "missing".to_owned(),
+        }
+    }
+}
+
+/// JSON has the table's text, except that a running agent is `speaking`. Scripts depend on that value.
+impl Serialize for AgentColumn {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Running => serializer.serialize_str("speaking"),
+            other => serializer.serialize_str(&other.text()),
+        }
+    }
 }
 
 /// What would happen to the VIPs if a node were lost.
@@ -145,8 +184,10 @@ impl NodeRow {
         let mut cells = vec![
             self.name.clone(),
             if self.ready { "yes" } else { "no" }.to_owned(),
-            self.agent
-                .replace("speaking", if self.unreachable { "unreachable" } else { "running" }),
+            match self.agent {
+                AgentColumn::Running if self.unreachable => "unreachable".to_owned(),
+                agent => agent.text(),
+            },
             self.members.to_string(),
             or_dash(self.configuration.as_deref()),
             or_dash(Some(join_all(interfaces, ", "))),
@@ -188,10 +229,10 @@ fn build_node_row(name: &str, agent: &AgentView<'_>, standby_of: usize) -> NodeR
         name: name.to_owned(),
         ready: is_ready,
         agent: match agent.liveness {
-            AgentLiveness::Reporting => "speaking".to_owned(),
-            AgentLiveness::Stale(seconds) => format!("silent {}", format_age(seconds)),
-            AgentLiveness::Stopped => "stopped".to_owned(),
-            AgentLiveness::Missing => "missing".to_owned(),
+            AgentLiveness::Reporting => AgentColumn::Running,
+            AgentLiveness::Stale(seconds) => AgentColumn::Silent(Some(seconds)),
+            AgentLiveness::Stopped => AgentColumn::Stopped,
+            AgentLiveness::Missing => AgentColumn::Missing,
         },
         members: status.members,
         configuration: agent.config.map(ResourceExt::name_any),

@@ -460,7 +460,7 @@ fn build_node_rows(view: &ClusterView<'_>, omitted: &mut OmittedCounts) -> Vec<n
     omitted.nodes = truncate_list(&mut rows, MAX_NODES);
     for row in &mut rows {
         // Remove the age, because it would change the data even when nothing has happened.
-        row.agent.truncate(row.agent.find(' ').unwrap_or(row.agent.len()));
+        row.agent = row.agent.without_age();
         row.problem = row.problem.take().map(truncate_text);
     }
     rows

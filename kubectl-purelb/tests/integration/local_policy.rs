@@ -7,21 +7,26 @@ use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{agent_status, cluster_with, codes_and_objects, election_flags, render_wide};
 
-fn dsr_flags(reaches_pods: bool, dsr_failed: bool) -> ElectionFlags {
-    ElectionFlags {
-        reaches_pods,
-        dsr_failed,
-        ..ElectionFlags::default()
-    }
-}
+/// The election flags of a node on which DSR works.
+const DSR_WORKS: ElectionFlags = ElectionFlags {
+    reaches_pods: true,
+    dsr_failed: false,
+    no_routing_daemon: false,
+    advertises_nothing: false,
+    advertises_all: false,
+};
+const DSR_UNAVAILABLE: ElectionFlags = ElectionFlags {
+    reaches_pods: false,
+    ..DSR_WORKS
+};
+const DSR_FAILED: ElectionFlags = ElectionFlags {
+    dsr_failed: true,
+    ..DSR_WORKS
+};
 
 /// Each state, and whether nodes forward in it.
 fn dsr_states() -> [(ElectionFlags, bool); 3] {
-    [
-        (dsr_flags(true, false), true),
-        (dsr_flags(false, false), false),
-        (dsr_flags(true, true), false),
-    ]
+    [(DSR_WORKS, true), (DSR_UNAVAILABLE, false), (DSR_FAILED, false)]
 }
 
 /// The only Pod of `web` is on node b. Node a ranks first, and reports the VIP.
@@ -69,20 +74,30 @@ fn explain_web(cluster: &ClusterSnapshot) -> String {
     render_wide(&explain::explain_target(&ClusterView::new(cluster), "web", "default").unwrap())
 }
 
+/// The node that `explain` expects to win the election for the VIP of `web`.
+fn predicted_owner(cluster: &ClusterSnapshot) -> String {
+    let output = explain_web(cluster);
+    let election = output.lines().find(|line| line.starts_with("Election:"));
+    let (_, result) = election.and_then(|line| line.split_once("→ ")).unwrap();
+    result.split(' ').next().unwrap().to_owned()
+}
+
 /// An agent that has seen a conntrack helper reports that DSR is on, but gossips that it doesn't reach Pods.
 #[test]
 fn pod_node_wins_if_one_node_with_active_dsr_does_not_reach_pods() {
-    let mut cluster = local_cluster(dsr_flags(true, false), ", directServerReturn: true");
-    assert!(explain_web(&cluster).contains("→ a\n"));
+    let (first_ranked_node, pod_node) = ("a", "b");
+    let mut cluster = local_cluster(DSR_WORKS, ", directServerReturn: true");
+    assert_eq!(predicted_owner(&cluster), first_ranked_node);
 
-    election_flags(&mut cluster, 2).reaches_pods = false;
+    *election_flags(&mut cluster, 2) = DSR_UNAVAILABLE;
+    assert_eq!(predicted_owner(&cluster), pod_node);
     let output = explain_web(&cluster);
-    assert!(output.contains("Election:   b → b"), "{output}");
+    assert!(output.contains("Election:   b → b"), "only b is eligible: {output}");
 }
 
 #[test]
 fn demoted_nodes_are_ranked_by_their_penalties() {
-    let mut cluster = local_cluster(dsr_flags(true, false), ", directServerReturn: true");
+    let mut cluster = local_cluster(DSR_WORKS, ", directServerReturn: true");
     for (index, penalty) in [(0, 5), (2, 1)] {
         let status = agent_status(&mut cluster, index);
         let subnet = status.interfaces[0].subnets[0].clone();
@@ -95,7 +110,7 @@ fn demoted_nodes_are_ranked_by_their_penalties() {
 #[test]
 fn nothing_is_predicted_if_an_agent_reports_no_election_inputs() {
     const CAUSE: &str = "no election inputs are reported by c";
-    let mut cluster = local_cluster(dsr_flags(true, false), "");
+    let mut cluster = local_cluster(DSR_WORKS, "");
     agent_status(&mut cluster, 2).election = None;
     let view = ClusterView::new(&cluster);
 
@@ -123,7 +138,7 @@ fn nothing_is_predicted_if_an_agent_reports_no_election_inputs() {
 
 #[test]
 fn drain_of_the_only_node_in_a_subnet_is_an_outage_without_election_inputs() {
-    let mut cluster = local_cluster(dsr_flags(true, false), "");
+    let mut cluster = local_cluster(DSR_WORKS, "");
     for index in 0..3 {
         let status = agent_status(&mut cluster, index);
         status.election = None;
@@ -148,7 +163,7 @@ fn explain_says_why_the_pod_node_wins() {
         (false, PIN, "→ a\n"),
         (true, PIN, HELD_DOWN),
     ] {
-        let mut cluster = local_cluster(dsr_flags(true, false), group_fields);
+        let mut cluster = local_cluster(DSR_WORKS, group_fields);
         label_pod_node(&mut cluster, "storage");
         election_flags(&mut cluster, 0).dsr_failed = has_failed;
 
@@ -203,7 +218,7 @@ fn unselected_pod_node_is_reported_without_forwarding() {
 
 #[test]
 fn pod_node_needs_an_agent_except_during_a_restart() {
-    let mut cluster = local_cluster(dsr_flags(true, false), "");
+    let mut cluster = local_cluster(DSR_WORKS, "");
     agent_status(&mut cluster, 1).withdrawn = true;
     assert!(!is_reported(&cluster));
 

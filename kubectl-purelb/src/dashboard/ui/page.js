@@ -68,6 +68,8 @@ function isUpToDate(part, ...shown) {
 
 // ---- Formatting
 
+const hasRunningAgent = (node) => node.agent === "speaking";
+
 const pluralize = (number, noun) => `${number} ${noun}${number === 1 ? "" : noun.endsWith("s") ? "es" : "s"}`;
 const formatTime = (time) => new Date(time).toJSON()?.slice(11, 19) ?? "–";
 const formatDate = (time) => new Date(time).toJSON()?.slice(0, 10) ?? "–";
@@ -453,7 +455,7 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
         .find((net) => !net.includes(":")) ?? Object.values(node.interfaces).flat()[0])
     : undefined;
 
-  const agent = node && node.agent !== "speaking" ? `its agent is ${node.agent}` : null;
+  const agent = node && !hasRunningAgent(node) ? `its agent is ${node.agent}` : null;
   const problem = node?.problem ?? agent ?? (node?.excluded ? "excluded: it carries no addresses" : null);
   const rest = shown.length - chipLimit;
   return el(
@@ -828,7 +830,8 @@ function renderNodeDialog() {
   const owned = page.vips.filter((vip) => vip.owner === name),
     standby = page.vips.filter((vip) => vip.standby === name);
   const version = node.version ? `, ${node.version}` : "";
-  const agent = `${node.agent.replace("speaking", "running")}${version}; sees ${pluralize(node.members, "member")}`;
+  const state = hasRunningAgent(node) ? "running" : node.agent;
+  const agent = `${state}${version}; sees ${pluralize(node.members, "member")}`;
   const fact = (about, text, kind) => (text ? [el("dt", {}, about), el("dd", { class: kind }, text)] : null);
   const routers = [...page.segments.flatMap((segment) => segment.routers), ...page.routers];
   const down = routers.flatMap((router) =>
@@ -842,7 +845,7 @@ function renderNodeDialog() {
       fact("problem", node.problem, "wrong"),
       node.unreachable
         ? fact("agent", `unreachable from the other nodes${version}`, "wrong")
-        : fact("agent", agent, node.agent === "speaking" ? "" : "wrong"),
+        : fact("agent", agent, hasRunningAgent(node) ? "" : "wrong"),
       fact("Kubernetes", node.ready ? "ready" : "not ready", node.ready ? "" : "wrong"),
       fact("excluded", node.excluded ? "by its label or a taint: it carries no addresses" : null),
       fact("LBNodeAgent", node.configuration ?? "none applies"),

@@ -159,37 +159,48 @@ fn has_overridden_static_ip(service: &Service) -> bool {
     both.is_some_and(|(annotated, field)| annotated.split(',').all(|ip| ip.trim() != field))
 }
 
-/// An address, and the key under which a Service shares it. The key is `None` for an address that the Service already
-/// has, because Services that have the same address share it whatever their keys are.
-type AddressWithKey<'a> = (IpAddr, Option<&'a str>);
+/// What entitles a Service to share an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum SharingBasis<'a> {
+    /// The Service already has the address.
+    Assigned,
+    /// The Service has this MetalLB sharing key.
+    Key(&'a str),
+    /// kube-vip lets all Services share that request the same address.
+    Request,
+}
 
-/// Returns the entries by which a Service is matched with the Services that share its addresses. Two Services share an
-/// address if they have an entry in common.
-///
-/// Each current address gives an entry without a key. If the Service has a MetalLB sharing key, each address also gives
-/// an entry with that key. kube-vip needs no key, so its Services get the empty key. A Service without addresses, such
-/// as one in a file, gets these keyed entries for the addresses that it requests.
+/// Two Services share an address if both have it on the same basis.
+type SharedAddress<'a> = (IpAddr, SharingBasis<'a>);
+
+/// Returns the addresses that a Service may share. A Service without addresses, such as one in a file, may share those
+/// that it requests.
 ///
 /// Namespaces play no part, because MetalLB and kube-vip share across them. Cilium's keys aren't used here, because
 /// Cilium has a separate annotation for sharing across namespaces.
-fn shared_addresses(service: &Service, shares_by_request: bool) -> Vec<AddressWithKey<'_>> {
-    let key = foreign_annotation(service, SourceBalancer::Metallb, annotations::ALLOW_SHARED_IP).map(String::as_str);
+fn shared_addresses(service: &Service, shares_by_request: bool) -> Vec<SharedAddress<'_>> {
+    let assigned = ingress(service);
+    let mut shared: Vec<SharedAddress<'_>> = assigned.iter().map(|ip| (*ip, SharingBasis::Assigned)).collect();
+
     let is_kube_vip =
         shares_by_request || foreign_annotation(service, SourceBalancer::KubeVip, annotations::ADDRESSES).is_some();
-    let key = key.or(is_kube_vip.then_some(""));
+    let basis = match foreign_annotation(service, SourceBalancer::Metallb, annotations::ALLOW_SHARED_IP) {
+        Some(key) => SharingBasis::Key(key),
+        None if is_kube_vip => SharingBasis::Request,
+        None => return shared,
+    };
 
-    let current_ips = ingress(service);
-    let used = if current_ips.is_empty() {
+    let used = if assigned.is_empty() {
         requested_addresses(service)
     } else {
-        current_ips.clone()
+        assigned
     };
-    let by_key = used.into_iter().filter_map(|ip| Some((ip, Some(key?))));
-    current_ips.into_iter().map(|ip| (ip, None)).chain(by_key).collect()
+    shared.extend(used.into_iter().map(|ip| (ip, basis)));
+    shared
 }
 
 /// The Services that use each address.
-type AddressUsers<'a> = BTreeMap<AddressWithKey<'a>, BTreeSet<ServiceKey>>;
+type AddressUsers<'a> = BTreeMap<SharedAddress<'a>, BTreeSet<ServiceKey>>;
 
 fn address_users(services: &[Service], shares_by_request: bool) -> AddressUsers<'_> {
     let mut users = AddressUsers::new();
