@@ -213,9 +213,9 @@ impl Announced {
 /// The elected owner of each of a Service's local VIPs. Stored as JSON in the [`OWNERS`] condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owners {
-    /// Checksum of the [`ANNOUNCED`] condition's message. 0.12.0's `kubectl purelb move` writes its [`FOREIGN_OWNER`]
-    /// only into that message, so a mismatch means that `addresses` is outdated. 0.12.0 also can't parse the condition
-    /// without this field.
+    /// Checksum of the [`ANNOUNCED`] condition's message. It is written only because 0.13.0 needs it to read the
+    /// condition.
+    #[serde(skip_deserializing)]
     checksum: u32,
     /// The elected node for each local VIP.
     pub addresses: BTreeMap<IpAddr, Owner>,
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_read_from_json_unless_it_is_outdated() {
+    fn owners_are_read_from_json_whatever_the_wording() {
         let announced =
             |message: &str| updated_condition(&[], ANNOUNCED, true, "Announced", message.into(), Timestamp::MIN);
         let owner = Owner {
@@ -432,10 +432,10 @@ mod tests {
         let addresses = [(ip("10.0.0.1"), owner)].into();
         let typed = Owners::condition(addresses, BTreeSet::new(), &announced("any wording")).unwrap();
 
-        for (message, expected) in [("any wording", "node1"), ("10.0.0.1 by node2 (eth0)", "node2")] {
+        for message in ["any wording", "10.0.0.1 by node2 (eth0)"] {
             let mut service = Service::default();
             service.status.get_or_insert_default().conditions = Some(vec![announced(message), typed.clone()]);
-            assert_eq!(ServiceRecord::read(&service).owners()[&ip("10.0.0.1")].0, expected);
+            assert_eq!(ServiceRecord::read(&service).owners()[&ip("10.0.0.1")].0, "node1");
         }
     }
 

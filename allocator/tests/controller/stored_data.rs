@@ -193,7 +193,7 @@ impl StoredRelease {
     fn check_owners<'a>(&self, services: impl IntoIterator<Item = &'a Service>) {
         let mut owners = BTreeMap::new();
         for service in services {
-            // If the checksum changed, the owners would still be found, but in the text.
+            // If the JSON were unreadable, the owners would still be found, but in the text.
             let has_owners = record::condition(service, record::OWNERS).is_some();
             assert_eq!(
                 ServiceRecord::read(service).current_owners().is_some(),
@@ -221,6 +221,17 @@ impl StoredRelease {
             node: "m".into(),
         };
         assert_eq!(conflicts, [("10.31.200.9".parse().unwrap(), expected)]);
+    }
+
+    /// The last release reads the owners only if they have the checksum that it would have written.
+    fn check_owners_are_unchanged(&self, cluster: &FakeCluster) {
+        let stored = self.services.iter().find(|it| it.name_any() == "dual").unwrap();
+        let [stored, written] = [stored, &cluster.services[&service_key("dual")]].map(|service| {
+            let owners: Value =
+                serde_json::from_str(&record::condition(service, record::OWNERS).unwrap().message).unwrap();
+            (owners["checksum"].as_u64().unwrap(), owners["addresses"].clone())
+        });
+        assert_eq!(written, stored);
     }
 
     /// Every stored entry is still there, and the only new one is for the Service `new`.
@@ -273,5 +284,8 @@ fn addresses_owners_conflicts_and_history_survive() {
         release.check_owners(cluster.services.values());
         release.check_conflict(cluster.services.values());
         release.check_history(&cluster);
+        if directory.ends_with("0d2edacb") {
+            release.check_owners_are_unchanged(&cluster);
+        }
     }
 }

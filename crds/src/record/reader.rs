@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::legacy_text::{self, AnnouncedEntry};
 use super::{
     ALLOCATED, ANNOUNCED, FOREIGN_REQUEST, GRANTED, Granted, MAX_RECORD_BYTES, NODE_SELECTOR, NodeSelectors, OWNERS,
-    Owners, RequestRecord, WAS_ANNOUNCED, checksum, conditions,
+    Owners, RequestRecord, WAS_ANNOUNCED, conditions,
 };
 use crate::Announce;
 use crate::conflict::{self, Conflict};
@@ -161,15 +161,14 @@ impl<'a> ServiceRecord<'a> {
         entries.collect()
     }
 
-    /// Parses the [`OWNERS`] condition. Returns `None` if it is missing, invalid or outdated.
+    /// Parses the [`OWNERS`] condition. Returns `None` if it is missing or invalid, or if no node has reported on the
+    /// Service.
     pub fn current_owners(&self) -> Option<Owners> {
-        let owners: Owners = parse_json(self.owners?)?;
-        (owners.checksum == checksum(self.announced?)).then_some(owners)
+        parse_json(self.announced.and(self.owners)?)
     }
 
     /// The VIPs that have an owner now, or are known to have worked in the past.
     pub fn served_addresses(&self) -> BTreeSet<IpAddr> {
-        // Don't verify the checksum. Even an outdated condition correctly lists addresses that were once announced.
         let owners = self.owners.and_then(parse_json::<Owners>);
         let mut served = owners.map(|owners| owners.served).unwrap_or_default();
         served.extend(self.owners().into_keys());

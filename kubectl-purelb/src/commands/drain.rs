@@ -89,12 +89,6 @@ pub fn predict_outage(view: &ClusterView<'_>, node: &str) -> Result<Option<Strin
 /// Returns a warning if draining this node would break open connections. The warning names the first cause that was
 /// found.
 pub fn broken_connections_warning(view: &ClusterView<'_>, node: &str) -> Option<String> {
-    if let Some(cause) = view.why_unpredictable() {
-        return Some(format!(
-            "warning: faults of DSR or BGP on the other nodes were not checked before draining {node}, because {cause}"
-        ));
-    }
-
     let is_routing = view.agents.get(node)?.status?.routed > 0;
     let successors = view.run_elections(Some(node), None);
     let spans_subnets = view.advertises_across_subnets(node);

@@ -495,15 +495,8 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, vip: &Assign
     };
 
     // The owner knows better than the plugin which nodes are alive, so the standby that it reports takes precedence.
-    let reported_standby = |owner: &str| view.cluster.program_states.vip_state(owner, ip)?.standby.clone();
-    if let Some(cause) = view.why_unpredictable() {
-        if let Some(standby) = vip.announcement.owner().and_then(reported_standby) {
-            facts.add("standby", standby);
-        }
-        return facts.add("election", format!("unknown: {cause}"));
-    }
-
-    let reported = reported_standby(&owner).map(ElectionResult::Node);
+    let state = view.cluster.program_states.vip_state(&owner, ip);
+    let reported = state.and_then(|state| state.standby.clone()).map(ElectionResult::Node);
     let standby = match reported.or_else(|| elect(Some(&owner))) {
         Some(ElectionResult::Node(node)) => Some(node),
         _ => None,
@@ -843,8 +836,6 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Result<Vec<Explanation
             _ => "so it would be routed",
         };
         facts.add("election", format!("no node has its subnet, {consequence}"));
-    } else if let Some(cause) = view.why_unpredictable() {
-        facts.add("election", format!("unknown: {cause}"));
     } else {
         let order = join_first(candidates, 6, " < ");
         facts.add("election", format!("{order} could announce it, in this order"));

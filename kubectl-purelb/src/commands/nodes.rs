@@ -270,13 +270,9 @@ pub fn find_node<'v>(view: &'v ClusterView<'_>, prefix: &str) -> Result<&'v str>
 /// Simulates the loss of a node.
 ///
 /// # Errors
-/// If there is no such node, or the elections can't be predicted.
+/// If there is no such node.
 pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimulation> {
-    let node = find_node(view, prefix)?;
-    if let Some(cause) = view.why_unpredictable() {
-        bail!("cannot predict where the VIPs of {node} would move, because {cause}");
-    }
-    Ok(compare_elections(view, node))
+    Ok(compare_elections(view, find_node(view, prefix)?))
 }
 
 /// Returns the addresses that no node would announce without `node`, each with the reason.

@@ -1,7 +1,4 @@
 //! Runs the agents' election on a snapshot, with the subnets and election inputs in the nodes' LBNodes.
-//!
-//! If an LBNode has no election inputs, that node is assumed to be free of faults. The results then still show which
-//! VIPs no node can announce, but not which node wins: see [`ClusterView::why_unpredictable`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,9 +17,8 @@ use decisions::placement::peer_state::PeerStates;
 use decisions::placement::plan::{self, CandidateNode, Placement, PlanInput, UnannouncedReason};
 
 use super::{AgentView, ClusterView, ElectionResult};
-use crate::output::render::join_first;
 
-/// The flags of a node on which DSR works, and which has a routing daemon.
+/// The plugin ranks nodes as an agent with these flags would: DSR works on its node, and it has a routing daemon.
 const FAULTLESS: ElectionFlags = ElectionFlags {
     reaches_pods: true,
     dsr_failed: false,
@@ -32,16 +28,6 @@ const FAULTLESS: ElectionFlags = ElectionFlags {
 };
 
 impl ClusterView<'_> {
-    /// Explains why the plugin can't tell which node wins an election. Returns `None` if it can.
-    pub(crate) fn why_unpredictable(&self) -> Option<String> {
-        let unknown = self
-            .reachable_agents()
-            .filter(|(_, agent)| election_inputs(agent).is_none());
-        let nodes = join_first(unknown.map(|(name, _)| name), 4, ", ");
-        (!nodes.is_empty())
-            .then(|| format!("no election inputs are reported by {nodes}. Upgrade the agents and the CRDs"))
-    }
-
     /// Returns the table of which node holds which VIPs. The agents get this information from each other, but the
     /// plugin builds it from the LBNodes.
     pub(super) fn holder_table(&self) -> &HolderTable {
@@ -242,10 +228,8 @@ impl ClusterView<'_> {
     /// For each address, the node that takes over if its owner fails.
     pub(crate) fn standby_nodes(&self) -> BTreeMap<IpAddr, String> {
         let mut vips_by_owner: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-        if self.why_unpredictable().is_none() {
-            for (ip, owner) in elected_owners(self.run_elections(None, None)) {
-                vips_by_owner.entry(owner).or_default().push(ip);
-            }
+        for (ip, owner) in elected_owners(self.run_elections(None, None)) {
+            vips_by_owner.entry(owner).or_default().push(ip);
         }
 
         let mut standbys = BTreeMap::new();
@@ -280,10 +264,7 @@ fn has_bgp_session(agent: &AgentView<'_>) -> bool {
 
 pub(super) fn to_candidate(agent: &AgentView<'_>) -> CandidateNode {
     let inputs = election_inputs(agent);
-    let assumed = ElectionFlags {
-        no_routing_daemon: agent.routing_daemon().is_none(),
-        ..FAULTLESS
-    };
+    let flags = inputs.map(|inputs| inputs.flags).unwrap_or_default();
 
     let healthy = agent
         .subnets()
@@ -299,7 +280,7 @@ pub(super) fn to_candidate(agent: &AgentView<'_>) -> CandidateNode {
         health: healthy.chain(demoted).collect(),
         addresses: agent.numbered_subnets().iter().map(|(_, net)| *net).collect(),
         unnumbered_subnets: agent.unnumbered_subnets().iter().map(|(_, net)| *net).collect(),
-        ..CandidateNode::from_flags(inputs.map_or(assumed, |inputs| inputs.flags), FAULTLESS)
+        ..CandidateNode::from_flags(flags, FAULTLESS)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crds::lbnode::{DsrStatus, ElectionFlags};
 use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
-use kubectl_purelb::commands::{drain, explain, nodes, vips};
+use kubectl_purelb::commands::{drain, explain};
 use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{agent_status, cluster_with, codes_and_objects, election_flags, render_wide};
@@ -108,41 +108,10 @@ fn demoted_nodes_are_ranked_by_their_penalties() {
 }
 
 #[test]
-fn nothing_is_predicted_if_an_agent_reports_no_election_inputs() {
-    const CAUSE: &str = "no election inputs are reported by c";
-    let mut cluster = local_cluster(DSR_WORKS, "");
-    agent_status(&mut cluster, 2).election = None;
-    let view = ClusterView::new(&cluster);
-
-    let output = explain_web(&cluster);
-    assert!(
-        output.contains("Node:       a, eth0") && output.contains(CAUSE),
-        "{output}"
-    );
-    assert!(!output.contains("→ b") && !output.contains("Standby:"), "{output}");
-    let output = render_wide(&explain::explain_target(&view, "10.0.0.9", "default").unwrap());
-    assert!(output.contains(CAUSE), "{output}");
-
-    let rows = serde_json::to_value(vips::list_vips(&view, &vips::VipFilter::default())).unwrap();
-    assert_eq!(rows["vips"][0]["owner"], "a");
-    assert!(rows["vips"][0]["standby"].is_null());
-    assert!(
-        nodes::simulate_drain(&view, "a")
-            .unwrap_err()
-            .to_string()
-            .contains(CAUSE)
-    );
-    assert!(drain::broken_connections_warning(&view, "a").unwrap().contains(CAUSE));
-    assert_eq!(drain::predict_outage(&view, "a").unwrap(), None);
-}
-
-#[test]
-fn drain_of_the_only_node_in_a_subnet_is_an_outage_without_election_inputs() {
+fn drain_of_the_only_node_in_a_subnet_is_an_outage() {
     let mut cluster = local_cluster(DSR_WORKS, "");
     for index in 0..3 {
-        let status = agent_status(&mut cluster, index);
-        status.election = None;
-        status.interfaces.retain(|_| index == 1);
+        agent_status(&mut cluster, index).interfaces.retain(|_| index == 1);
     }
     assert!(
         drain::predict_outage(&ClusterView::new(&cluster), "b")

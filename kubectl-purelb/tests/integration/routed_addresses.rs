@@ -394,9 +394,9 @@ fn preinstall_check_lists_groups_that_get_host_routes() {
             "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: routed, namespace: purelb}},
               spec: {{{spec}}}}}"
         );
-        let text = render_table(&check::check_before_install(&ClusterView::new(&cluster_with(&[
-            &group,
-        ]))));
+        let mut cluster = cluster_with(&[&group]);
+        cluster.lbnodes.clear();
+        let text = render_table(&check::check_before_install(&ClusterView::new(&cluster)));
         assert_eq!(text.contains("PLB116"), is_listed, "{spec}: {text}");
     }
 }

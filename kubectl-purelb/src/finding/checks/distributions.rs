@@ -81,7 +81,7 @@ pub(crate) fn check_prerequisites(view: &ClusterView<'_>) -> impl Iterator<Item 
             Distribution::Talos => {
                 let mut findings = vec![PLB227.finding(Subject::Software("Talos"), POD_SECURITY_ADVICE)];
                 let may_hide = view.agents.values().any(|agent| agent.hidden_setting() != Some(false));
-                if may_hide && super::upgrade::is_upcoming(view, (0, 13)) {
+                if may_hide && super::upgrade::is_new_installation(view) {
                     findings.push(PLB226.finding(Subject::Software("Talos"), TALOS_ALLOW_LIST_ADVICE));
                 }
                 findings

@@ -74,19 +74,16 @@ pub(crate) fn predict_enforced_annotation(view: &ClusterView<'_>, service: &Serv
     (!has_ebpf_proxy(view)).then(|| format!("{LEGACY_ANNOTATION} will be enforced, and admit only {clients}"))
 }
 
-/// Finds the Services whose source restrictions would change with an installation, an upgrade or a migration.
+/// Finds the Services whose source restrictions would change with an installation or a migration.
 pub(crate) fn check_before_install(view: &ClusterView<'_>) -> Vec<Finding> {
-    let [closes_families, enforces_annotation] = [(0, 12), (0, 13)].map(|it| super::upgrade::is_upcoming(view, it));
+    let is_new_installation = super::upgrade::is_new_installation(view);
 
     let mut findings = Vec::new();
     for service in view.cluster.services.iter().filter(|service| is_load_balancer(service)) {
         let key = ServiceKey::of(service);
-        // Another load balancer's Service changes when it moves, whichever release is installed.
-        let is_foreign = view.announced_service(&key).is_none();
-        if is_foreign || closes_families {
+        // Another load balancer's Service changes when it moves, even if Bellwether is already installed.
+        if is_new_installation || view.announced_service(&key).is_none() {
             findings.extend(predict_closed_vip(view, service).map(|message| PLB118.finding(&key, message)));
-        }
-        if is_foreign || enforces_annotation {
             findings.extend(predict_enforced_annotation(view, service).map(|message| PLB124.finding(&key, message)));
         }
         findings.extend(predict_unenforced_annotation(view, service).map(|message| PLB403.finding(&key, message)));

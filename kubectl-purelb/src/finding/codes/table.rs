@@ -169,10 +169,6 @@ codes! {
         "The agents are older than the plugin."
         "`kubectl purelb version`"
         "Follow the [upgrade steps](upgrading.md).";
-    PLB126 Warning [] "routed VIPs will move to another interface"
-        "`dummyInterface` names an uplink or an interface for local VIPs, which the agents refuse."
-        "`kubectl get lbnodeagents -n purelb -o yaml`"
-        "Choose an unused name. If the interface isn't a physical NIC, do so only after the upgrade.";
 
     // Nodes and their agents.
     PLB201 Error [NotAnnounced, NoReply, RepliesLost, Answered] "agents do not receive gossip from each other"

@@ -267,7 +267,7 @@ impl NodeMeta {
     }
 
     /// Returns each flag with its byte index and bit mask. Byte 0 is in the header, and bytes 1 to 3 are in the
-    /// [`EXT_FLAGS`] extension. 0.12.0 always sets the six free bits of bytes 1 and 2, so a new flag needs byte 3.
+    /// [`EXT_FLAGS`] extension. The unused bits are zero.
     fn flags_mut(&mut self) -> [(&mut bool, usize, u8); 15] {
         [
             (&mut self.is_leaving, 0, 0x01),
