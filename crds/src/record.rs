@@ -8,7 +8,8 @@
 //!   `10.0.0.1 from default, fd00::1 from default`
 //! - [`ANNOUNCED`] says how each address is announced, and is `False` if any address isn't. Example message:
 //!   `10.0.0.1 by node1 (eth0); 10.9.0.1 routed; fd00::1 by nobody: CAUSE`
-//! - [`OWNERS`] is present if a node owns, or used to own, one of the local VIPs. Example message:
+//! - [`OWNERS`] is present if a node owns, or used to own, one of the local VIPs. It also lists the unannounced VIPs of
+//!   a Service that has several. Example message:
 //!   `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}`
 //! - [`NODE_SELECTOR`] is present if an address comes from a group with a `nodeSelector`. Example message:
 //!   `{"default":{"matchLabels":{"edge":"true"}}}`
@@ -36,7 +37,6 @@ use kube::core::Selector;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-pub use self::legacy_text::AnnouncedEntry;
 pub use self::reader::ServiceRecord;
 use crate::Announce;
 pub use crate::status_conditions::{MAX_RECORD_BYTES, condition, conditions, updated_condition};
@@ -178,9 +178,26 @@ pub enum Announcer {
     },
 }
 
+/// How one VIP is announced, according to a Service's record. The texts are only for showing to people.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AnnouncedEntry<'a> {
+    /// The VIP is local (layer 2). The fields name the node and the interface that announce it.
+    Local(String, String),
+    /// The VIP is routed (BGP). The field describes the problem if a node has reported one.
+    Routed(Option<&'a str>),
+    /// No node announces the VIP. The field explains why.
+    Nobody(&'a str),
+}
+
 impl Announced {
+    /// Whether `service` already has the condition that [`Self::condition`] builds.
+    pub fn is_set_on(&self, service: &Service, now: Timestamp) -> bool {
+        condition(service, ANNOUNCED) == Some(&self.condition(service, now))
+    }
+
     /// Builds the [`ANNOUNCED`] condition for `service`. Keeps the existing `lastTransitionTime` unless the condition
-    /// changes between `True` and `False`. The plugin splits the message by VIP for users who can't read LBNodes.
+    /// changes between `True` and `False`. The message has an entry for each VIP, in the form `IP TEXT` or
+    /// `IP TEXT: DETAILS`, so that the plugin can show each VIP's details to users who can't read LBNodes.
     pub fn condition(&self, service: &Service, now: Timestamp) -> Condition {
         let mut message = String::new();
         let mut reason = "Announced";
@@ -222,6 +239,10 @@ pub struct Owners {
     /// Addresses that have worked in the past, but that have no owner now.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     served: BTreeSet<IpAddr>,
+    /// The VIPs that no node announces. Only set if the [`ANNOUNCED`] condition covers several VIPs, because its status
+    /// is otherwise enough.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    unannounced: BTreeSet<IpAddr>,
 }
 
 /// The node elected to announce a local VIP.
@@ -239,14 +260,23 @@ pub struct Owner {
 }
 
 impl Owners {
-    /// Builds the [`OWNERS`] condition that accompanies the `announced` condition. `served` lists the addresses that
-    /// were announced in the past. Returns `None` if both collections are empty.
+    /// Builds the [`OWNERS`] condition that accompanies the `announced` condition, which was built from `announcers`.
+    /// `served` lists the addresses that were announced in the past. Returns `None` if there is nothing to record.
     pub fn condition(
         addresses: BTreeMap<IpAddr, Owner>,
         mut served: BTreeSet<IpAddr>,
+        announcers: &Announced,
         announced: &Condition,
     ) -> Option<Condition> {
-        if addresses.is_empty() && served.is_empty() {
+        let mut unannounced = BTreeSet::new();
+        if announcers.0.len() > 1 {
+            let entries = announcers
+                .0
+                .iter()
+                .filter(|(_, it)| matches!(it, Announcer::Nobody { .. }));
+            unannounced.extend(entries.map(|(ip, _)| *ip));
+        }
+        if addresses.is_empty() && served.is_empty() && unannounced.is_empty() {
             return None;
         }
 
@@ -255,6 +285,7 @@ impl Owners {
             checksum: checksum(announced),
             addresses,
             served,
+            unannounced,
         };
         Some(Condition {
             type_: OWNERS.into(),
@@ -430,7 +461,13 @@ mod tests {
             foreign_host: None,
         };
         let addresses = [(ip("10.0.0.1"), owner)].into();
-        let typed = Owners::condition(addresses, BTreeSet::new(), &announced("any wording")).unwrap();
+        let typed = Owners::condition(
+            addresses,
+            BTreeSet::new(),
+            &Announced::default(),
+            &announced("any wording"),
+        )
+        .unwrap();
 
         for message in ["any wording", "10.0.0.1 by node2 (eth0)"] {
             let mut service = Service::default();
@@ -449,10 +486,60 @@ mod tests {
         assert_eq!(routed_since(true, "all is well"), Some(Timestamp::UNIX_EPOCH));
         assert_eq!(routed_since(false, "10.9.0.1 has no session"), None);
 
-        // The formats that 0.12.0 and earlier releases stored.
+        // Releases before 0.3 stored their owners only in the message.
         assert_eq!(routed_since(true, "10.0.0.1 by node1 (eth0)"), None);
-        assert_eq!(routed_since(false, "10.9.0.1 by nobody: no session"), None);
-        assert!(routed_since(false, "10.9.0.1 routed; fd00::1 by nobody: no session").is_some());
+    }
+
+    /// The entries of a Service with these VIPs, after the `Announced` message was replaced.
+    fn read_entries(announcers: &Announced, message: &str, has_owners: bool) -> String {
+        let mut announced = announcers.condition(&Service::default(), Timestamp::UNIX_EPOCH);
+        let owners = Owners::condition(BTreeMap::new(), BTreeSet::new(), announcers, &announced);
+        announced.message = message.to_owned();
+
+        let mut service = service_with(&announced);
+        let conditions = service
+            .status
+            .get_or_insert_default()
+            .conditions
+            .get_or_insert_default();
+        conditions.extend(owners.filter(|_| has_owners));
+        format!(
+            "{:?}",
+            ServiceRecord::read(&service)
+                .announcements()
+                .into_values()
+                .collect::<Vec<_>>()
+        )
+    }
+
+    #[test]
+    fn state_of_each_vip_is_read_whatever_the_wording() {
+        let routed = (ip("10.9.0.1"), Announcer::Routed { remark: None });
+        let why = String::new();
+        let nobody = (
+            ip("fd00::1"),
+            Announcer::Nobody {
+                reason: "NoSession",
+                why,
+            },
+        );
+        let mixed = Announced([routed.clone(), nobody.clone()].into());
+
+        let entries = read_entries(&Announced([routed].into()), "10.9.0.1 by nobody: remark", true);
+        assert_eq!(entries, r#"[Routed(Some("remark"))]"#);
+        let entries = read_entries(&Announced([nobody].into()), "fd00::1 routed: cause", true);
+        assert_eq!(entries, r#"[Nobody("cause")]"#);
+
+        let expected = r#"[Routed(None), Nobody("cause")]"#;
+        assert_eq!(
+            read_entries(&mixed, "10.9.0.1 works; fd00::1 fails: cause", true),
+            expected
+        );
+        // Up to 0.13.0, only the message told the two apart.
+        assert_eq!(
+            read_entries(&mixed, "10.9.0.1 routed; fd00::1 by nobody: cause", false),
+            expected
+        );
     }
 
     proptest! {

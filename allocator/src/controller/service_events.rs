@@ -254,13 +254,9 @@ impl ServiceEventEmitter {
 
         let mut new: Vec<_> = reports.unadvertised.iter().collect();
         new.retain(|route| !reported.contains(&(route.ip, route.reason)));
-        // If the condition already has the message, the previous allocator has emitted the event.
-        let announced = ServiceRecord::read(service).announced();
-        let is_recorded = |message: &str| announced.is_some_and(|it| it.message.contains(message));
-        if new
-            .iter()
-            .any(|route| !self.is_starting || !is_recorded(&route.message))
-        {
+        // If the condition is already up to date, the previous allocator has emitted the event.
+        let was_emitted = || self.is_starting && reports.announced.is_set_on(service, ctx.now.wall_clock);
+        if !new.is_empty() && !was_emitted() {
             log_and_emit(ctx, service, events::not_advertised(&new));
         }
 

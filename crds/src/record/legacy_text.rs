@@ -2,7 +2,7 @@
 //!
 //! - Releases before 0.3 wrote no `purelb.io/Owners` condition, so their owners and address conflicts are only in the
 //!   messages. So is the placeholder owner that `kubectl purelb move` wrote up to 0.12.0.
-//! - Up to 0.12.0, only the message showed that a Service has a working route beside an unannounced address.
+//! - Up to 0.13.0, only the message showed which of a Service's VIPs are unannounced.
 //!
 //! The texts below are those of stored objects, and never change.
 
@@ -11,39 +11,22 @@ use std::net::IpAddr;
 /// The `purelb.io/Allocated` message of a Service that kept its addresses after their group was deleted.
 pub(super) const POOL_GONE_MESSAGE: &str = "addresses of a pool that is gone";
 
-/// How one VIP is announced, according to the message of the `purelb.io/Announced` condition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AnnouncedEntry<'a> {
-    /// The VIP is local (layer 2). The fields name the node and the interface that announce it.
-    Local(&'a str, &'a str),
-    /// The VIP is routed (BGP). The field describes the problem if a node has reported one.
-    Routed(Option<&'a str>),
-    /// No node announces the VIP. The field explains why.
-    Nobody(&'a str),
-}
-
-/// Parses the `purelb.io/Announced` condition's message into one entry per VIP, skipping entries that it doesn't
-/// recognise.
-pub(super) fn parse_announced(message: &str) -> impl Iterator<Item = (IpAddr, AnnouncedEntry<'_>)> {
-    message.split("; ").filter_map(|text| {
-        let (ip, rest) = text.split_once(' ')?;
-        let entry = if let Some(cause) = rest.strip_prefix("by nobody: ") {
-            AnnouncedEntry::Nobody(cause)
-        } else if let Some(remark) = rest.strip_prefix("routed") {
-            AnnouncedEntry::Routed(remark.strip_prefix(": "))
-        } else {
-            parse_announcing_nodes(rest)?
-        };
-        Some((ip.parse().ok()?, entry))
+/// Parses the owners in the `purelb.io/Announced` condition's message. Each item is (VIP, node, interface).
+pub(super) fn parse_owners(message: &str) -> impl Iterator<Item = (IpAddr, &str, &str)> {
+    message.split("; ").filter_map(|entry| {
+        let (ip, rest) = entry.split_once(' ')?;
+        let (node, interface) = rest.strip_prefix("by ")?.strip_suffix(')')?.split_once(" (")?;
+        // A node name can't contain a space (RFC 1123), so such a text is a cause, or the number of routing nodes.
+        let is_node = !node.is_empty() && !node.contains(' ') && node != "nobody:";
+        is_node.then_some((ip.parse().ok()?, node, interface))
     })
 }
 
-fn parse_announcing_nodes(text: &str) -> Option<AnnouncedEntry<'_>> {
-    let owner = text.strip_prefix("by ")?.strip_suffix(')');
-    Some(match owner.and_then(|owner| owner.split_once(" (")) {
-        Some((node, interface)) if !node.is_empty() && !node.contains(' ') => AnnouncedEntry::Local(node, interface),
-        // A node name can't contain a space (RFC 1123), so this is the number of nodes that route the VIP.
-        _ => AnnouncedEntry::Routed(None),
+/// Parses the VIPs that the `purelb.io/Announced` condition's message lists as unannounced.
+pub(super) fn parse_unannounced(message: &str) -> impl Iterator<Item = IpAddr> {
+    message.split("; ").filter_map(|entry| {
+        let (ip, rest) = entry.split_once(' ')?;
+        ip.parse().ok().filter(|_| rest.starts_with("by nobody: "))
     })
 }
 

@@ -8,10 +8,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
-use super::legacy_text::{self, AnnouncedEntry};
 use super::{
-    ALLOCATED, ANNOUNCED, FOREIGN_REQUEST, GRANTED, Granted, MAX_RECORD_BYTES, NODE_SELECTOR, NodeSelectors, OWNERS,
-    Owners, RequestRecord, WAS_ANNOUNCED, conditions,
+    ALLOCATED, ANNOUNCED, AnnouncedEntry, FOREIGN_REQUEST, GRANTED, Granted, MAX_RECORD_BYTES, NODE_SELECTOR,
+    NodeSelectors, OWNERS, Owners, RequestRecord, WAS_ANNOUNCED, conditions, legacy_text,
 };
 use crate::Announce;
 use crate::conflict::{self, Conflict};
@@ -154,11 +153,14 @@ impl<'a> ServiceRecord<'a> {
             return local.collect();
         }
 
-        let entries = self.described_announcements().filter_map(|(ip, entry)| match entry {
-            AnnouncedEntry::Local(node, interface) => Some((ip, (node.to_owned(), interface.to_owned()))),
-            AnnouncedEntry::Routed(_) | AnnouncedEntry::Nobody(_) => None,
-        });
-        entries.collect()
+        // Every release that writes `ForeignRequest` also writes `Owners`, if there are any.
+        let stored = self.announced.filter(|_| self.foreign_request.is_none());
+        let owners = stored
+            .into_iter()
+            .flat_map(|announced| legacy_text::parse_owners(&announced.message));
+        owners
+            .map(|(ip, node, interface)| (ip, (node.to_owned(), interface.to_owned())))
+            .collect()
     }
 
     /// Parses the [`OWNERS`] condition. Returns `None` if it is missing or invalid, or if no node has reported on the
@@ -175,15 +177,11 @@ impl<'a> ServiceRecord<'a> {
         served
     }
 
-    /// If the Service has a routed VIP that counts as announced, returns the time of the [`ANNOUNCED`] condition.
-    /// Routes beside a local VIP are not considered, because [`Self::served_addresses`] lists them once they work.
+    /// If all of the Service's VIPs are routed and count as announced, returns the time of the [`ANNOUNCED`] condition.
+    /// Routes beside a local or unannounced VIP don't count, because [`Self::served_addresses`] lists them once they
+    /// work.
     pub fn routed_since(&self) -> Option<Timestamp> {
-        let has_route = if self.is_announced() {
-            self.owners().is_empty()
-        } else {
-            let mut entries = self.described_announcements();
-            entries.any(|(_, entry)| matches!(entry, AnnouncedEntry::Routed(_)))
-        };
+        let has_route = self.is_announced() && self.owners().is_empty();
         has_route.then_some(self.announced?.last_transition_time.0)
     }
 
@@ -209,10 +207,49 @@ impl<'a> ServiceRecord<'a> {
             .collect()
     }
 
-    /// Splits the [`ANNOUNCED`] message by VIP, to show it to users who can't read LBNodes.
-    pub fn described_announcements(&self) -> impl Iterator<Item = (IpAddr, AnnouncedEntry<'a>)> + use<'a> {
-        legacy_text::parse_announced(self.announced.map_or("", |announced| &announced.message))
+    /// How each VIP is announced, for users who can't read LBNodes. VIPs on which no node has reported are left out.
+    pub fn announcements(&self) -> BTreeMap<IpAddr, AnnouncedEntry<'a>> {
+        let details = split_details(self.announced.map_or("", |announced| &announced.message));
+        let unannounced = self.unannounced(&details);
+
+        let mut entries = BTreeMap::new();
+        for (ip, details) in details {
+            let entry = if unannounced.contains(&ip) {
+                AnnouncedEntry::Nobody(details.unwrap_or_default())
+            } else {
+                AnnouncedEntry::Routed(details)
+            };
+            entries.insert(ip, entry);
+        }
+
+        let owners = self.owners().into_iter();
+        entries.extend(owners.map(|(ip, (node, interface))| (ip, AnnouncedEntry::Local(node, interface))));
+        entries
     }
+
+    /// Which of the VIPs in `details` no node announces.
+    fn unannounced(&self, details: &BTreeMap<IpAddr, Option<&str>>) -> BTreeSet<IpAddr> {
+        let Some(announced) = self.announced.filter(|announced| !is_true(announced)) else {
+            return BTreeSet::new();
+        };
+        if details.len() == 1 {
+            return details.keys().copied().collect();
+        }
+
+        match self.current_owners() {
+            Some(owners) if !owners.unannounced.is_empty() => owners.unannounced,
+            _ => legacy_text::parse_unannounced(&announced.message).collect(),
+        }
+    }
+}
+
+/// Returns the VIPs in the [`ANNOUNCED`] message, each with its details if it has any.
+fn split_details(message: &str) -> BTreeMap<IpAddr, Option<&str>> {
+    let entries = message.split("; ").filter_map(|entry| {
+        let (ip, text) = entry.split_once(' ')?;
+        Some((ip.parse().ok()?, text.split_once(": ").map(|(_, details)| details)))
+    });
+    entries.collect()
 }
 
 fn is_true(condition: &Condition) -> bool {

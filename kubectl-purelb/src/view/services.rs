@@ -524,9 +524,9 @@ fn announcements_from_condition(service: &Service) -> BTreeMap<IpAddr, Announcem
         return BTreeMap::new();
     };
 
-    let entries = record.described_announcements().map(|(ip, entry)| {
+    let entries = record.announcements().into_iter().map(|(ip, entry)| {
         let announcement = match entry {
-            AnnouncedEntry::Local(node, interface) => AnnouncementState::local(node, interface),
+            AnnouncedEntry::Local(node, interface) => AnnouncementState::local(&node, &interface),
             AnnouncedEntry::Routed(remark) => AnnouncementState::Routed {
                 remark: remark.map(ToOwned::to_owned),
             },
@@ -537,11 +537,7 @@ fn announcements_from_condition(service: &Service) -> BTreeMap<IpAddr, Announcem
         };
         (ip, announcement)
     });
-    let owners = record
-        .owners()
-        .into_iter()
-        .map(|(ip, (node, interface))| (ip, AnnouncementState::local(&node, &interface)));
-    entries.chain(owners).collect()
+    entries.collect()
 }
 
 fn pending_from_refusal(refusal: &Refusal, failed: Option<&Condition>) -> PendingReason {

@@ -901,7 +901,7 @@ impl AnnouncementReports {
             now,
         );
         let text = announced.as_ref().unwrap_or(&blank);
-        let owners = Owners::condition(self.owners(), self.served.clone(), text);
+        let owners = Owners::condition(self.owners(), self.served.clone(), &self.announced, text);
         [
             (record::ANNOUNCED, announced),
             (record::OWNERS, owners),
