@@ -11,12 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crds::lbnode::RENEW_SECONDS;
 use daemon::{ApiError, WriteLimiter, WriteReadiness};
 use decisions::Uptime;
-
-/// An agent's list of dead nodes is ignored if it is older than this. A running agent renews the list well before then.
-const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
+use decisions::diagnosis::nodes::REPORT_TTL;
 
 #[derive(Debug, Default)]
 struct DeadPeersReport {

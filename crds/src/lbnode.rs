@@ -678,6 +678,13 @@ pub struct BgpSession {
     pub last_error: Option<String>,
 }
 
+impl BgpSession {
+    /// Whether the peers exchange routes.
+    pub fn is_established(&self) -> bool {
+        self.state == ESTABLISHED
+    }
+}
+
 /// A move of an address to this node.
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 
 pub mod allocation;
 mod backoff;
+pub mod diagnosis;
 pub mod endpoint_slice;
 #[cfg(test)]
 mod fixtures;

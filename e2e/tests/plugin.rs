@@ -471,7 +471,11 @@ async fn check_object_findings(lab: &Lab) -> Result<()> {
             ("PLB412", "Service default/second", "exhausted"),
             ("PLB301", "ServiceGroup purelb/nowhere", "10.31.0.0/16 (3 nodes)"),
             ("PLB430", "Service default/lost", "no node announces 10.32.0.1"),
-            ("PLB306", "ServiceGroup purelb/routed", "no node has 10.200.0.0/24"),
+            (
+                "PLB306",
+                "ServiceGroup purelb/routed",
+                "the VIPs in 10.200.0.0/24 are routed",
+            ),
             ("PLB305", "ServiceGroup default/elsewhere", "Move it"),
             ("PLB207", "LBNodeAgent default/elsewhere", "create it there"),
             ("PLB204", "LBNodeAgent purelb/rack", "matches no node"),

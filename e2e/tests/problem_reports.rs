@@ -256,7 +256,8 @@ fn misplaced_groups_and_moves_are_reported() -> Result<()> {
         ];
         wait_for_event(&lab, created, ("ServiceGroup", "near"), "RemoteInSubnet", &near).await?;
         let typo = [
-            "no node has an interface in the subnet of its range 10.32.200.1-10.32.200.9 (nodes have 10.31.0.0/16",
+            "the VIPs in 10.32.200.1-10.32.200.9 are routed",
+            "no node has an interface in that subnet; the nodes have 10.31.0.0/16",
             "mistyped?",
         ];
         wait_for_event(&lab, created, ("ServiceGroup", "mistyped"), "NoRoutingDaemon", &typo).await?;
@@ -306,8 +307,8 @@ fn blocked_gossip_port_is_reported() -> Result<()> {
         lab.exec("w12", ["nft", BLOCK_PEER_PORTS]).await?;
         let fragments = [
             name.as_str(),
-            "reaches no other agent on ports 7934 and 7935",
-            "Open TCP and UDP port 7934",
+            "receives gossip from no other agent",
+            "Open TCP and UDP port 7934 and UDP port 7935",
         ];
         wait_for_event(&lab, closed, ("LBNode", name), "HearsNobody", &fragments).await?;
         wait_for_field(&KubectlQuery::lbnode(&lab, name, "{.status.members}")?, "1").await?;

@@ -42,7 +42,7 @@ fn objects_show_mistakes() -> Result<()> {
         wait_for_ready(&lab, "sg/default", "False NoSubnet").await?;
         let table = lab.kubectl(["get", "sg", "-n", NAMESPACE]).await?;
         ensure!(
-            table.contains("not in any node's subnet (they have 10.31.0.0/16"),
+            table.contains("no node has an interface in that subnet; the nodes have 10.31.0.0/16"),
             "{table}"
         );
 

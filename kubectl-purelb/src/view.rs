@@ -27,6 +27,7 @@ use decisions::allocation::cluster_addresses::{from_node, from_service};
 use decisions::allocation::groups::validation::{GroupKey, GroupValidity, validate_groups};
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::nodes::reports::{parse_addresses, parse_gateways};
+use decisions::diagnosis::groups::is_on_link;
 use decisions::placement::api_cache::{ApiCache, WatchEvent};
 use decisions::placement::holders::HolderTable;
 use decisions::placement::plan::{
@@ -170,9 +171,9 @@ impl<'a> ClusterView<'a> {
 
     /// Whether any node has a subnet that contains the whole pool.
     pub(crate) fn is_pool_on_link(&self, pool: &Pool) -> bool {
-        self.active_agents()
-            .flat_map(|(_, agent)| self.subnets_for(agent, pool.range.first()))
-            .any(|(_, net)| pool.range.is_inside(net))
+        let agents = self.active_agents();
+        let subnets = agents.flat_map(|(_, agent)| self.subnets_for(agent, pool.range.first()));
+        is_on_link(pool, subnets.map(|(_, net)| net))
     }
 
     /// Whether a node can announce `ip` on layer 2, which requires an interface in the address's subnet.

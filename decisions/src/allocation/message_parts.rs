@@ -1,12 +1,14 @@
 //! Helpers that limit the length of lists and quoted text in messages. An event message can hold only 1 KiB, and users
 //! control how many objects there are and what they contain.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use crds::ServiceKey;
 use crds::event::truncate;
 use crds::lbnode::MAX_TEXT_BYTES;
 use crds::list::{Omission, format_list};
+use crds::{Family, ServiceKey};
+use ipnet::IpNet;
 
 /// Maximum number of items that a message lists.
 pub const MAX_LISTED: usize = 8;
@@ -26,6 +28,12 @@ pub fn join_all<T: ToString>(items: impl IntoIterator<Item = T>, separator: &str
 /// Joins the first [`MAX_LISTED`] items, with an ellipsis if there are more.
 pub fn join_limited(items: &[impl fmt::Display], separator: &str) -> String {
     format_list(items, MAX_LISTED, separator, Omission::Ellipsis)
+}
+
+/// Joins the first few `subnets` of an IP family.
+pub(crate) fn join_subnets(subnets: &BTreeSet<IpNet>, family: Family) -> String {
+    let in_family = subnets.iter().filter(|subnet| Family::of(subnet.addr()) == family);
+    format_list(in_family, MAX_LISTED, ", ", Omission::Ellipsis)
 }
 
 /// Truncates text that a node reported, for use in a message.

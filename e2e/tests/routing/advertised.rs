@@ -188,7 +188,11 @@ fn single_down_session_is_reported() -> Result<()> {
         wait_for_node_event(
             &lab,
             "BGPSessionDown",
-            &["1 of 3 BGP sessions of BIRD on node", name, "10.31.254.252 ("],
+            &[
+                name,
+                "BIRD's BGP session with 10.31.254.252 (",
+                "The other routers still",
+            ],
         )
         .await?;
         let established = KubectlQuery::lbnode(&lab, name, "{.status.routingDaemon.established}")?;
@@ -209,7 +213,7 @@ fn single_down_session_is_reported() -> Result<()> {
 
         bird.stop().await?;
         let stopped = Instant::now();
-        wait_for_node_event(&lab, "RoutingDaemonSilent", &["BIRD on node", name, "does not answer"]).await?;
+        wait_for_node_event(&lab, "RoutingDaemonSilent", &[name, "BIRD does not answer"]).await?;
         println!("RoutingDaemonSilent after {:.1} s", stopped.elapsed().as_secs_f64());
 
         // The condition's reason is the current cause.

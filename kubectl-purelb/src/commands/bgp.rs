@@ -75,7 +75,7 @@ pub fn list_sessions(view: &ClusterView<'_>, node_prefix: Option<&str>) -> Sessi
             daemon: daemon.name.clone(),
             neighbor: session.neighbor.clone(),
             state: session.state.clone(),
-            established: session.state == "Established",
+            established: session.is_established(),
             bfd: bfd_state(view, name, &session.neighbor),
             since: session.since.clone(),
             age: session.since.as_ref().map(|since| view.seconds_since(since.0)),

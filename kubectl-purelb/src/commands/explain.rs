@@ -31,8 +31,8 @@ use crate::cluster::subject::Subject;
 use crate::commands::events;
 use crate::finding::{self, CodeProperty, Diagnosis, Finding, Scope, Severity};
 use crate::output::render::{
-    Report, TextColor, TextStyle, TextTable, failed_read_lines, format_age, format_count, join_all, join_first,
-    or_dash, pluralize, shell_command, terminal_line, text_if,
+    Report, TextColor, TextStyle, TextTable, describe_dsr_state, failed_read_lines, format_age, format_count, join_all,
+    join_first, or_dash, pluralize, shell_command, terminal_line, text_if,
 };
 use crate::view::verdict::{Health, Verdict};
 use crate::view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, ServiceView, Symptom};
@@ -680,7 +680,7 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
         let state = service_state.unwrap_or_else(|| match mode {
             _ if service.has_ftp_port() => "off: FTP needs all its ports on the same Pod",
             DsrMode::Always if status.is_overridable() => "on: its group has directServerReturn: true",
-            _ => status.message.trim_start_matches("forwarding is "),
+            _ => describe_dsr_state(status),
         });
         let nodes = text_if(
             by_status.len() > 1 || !fallback_nodes.is_empty(),

@@ -243,7 +243,7 @@ fn build_node_row(name: &str, agent: &AgentView<'_>, standby_of: usize) -> NodeR
         standby_of,
         routing_daemon: daemon.map(|daemon| daemon.name.clone()),
         sessions: sessions.len(),
-        sessions_established: sessions.iter().filter(|session| session.state == "Established").count(),
+        sessions_established: sessions.iter().filter(|session| session.is_established()).count(),
         is_healthy: matches!(agent.liveness, AgentLiveness::Reporting) && status.problem.is_none(),
         problem: status.problem,
         version: status.version,

@@ -13,8 +13,8 @@ use crate::cluster::snapshot::ClusterSnapshot;
 use crate::commands::{events, pools};
 use crate::finding::{self, ProblemCounts};
 use crate::output::render::{
-    Report, TextColor, TextStyle, add_line, describe_move_cause, failed_read_lines, format_age, format_count, join_all,
-    join_first, pluralize, terminal_line, text_if, usage_bar,
+    Report, TextColor, TextStyle, add_line, describe_dsr_state, describe_move_cause, failed_read_lines, format_age,
+    format_count, join_all, join_first, pluralize, terminal_line, text_if, usage_bar,
 };
 use crate::view::{AgentView, AnnouncementState, ClusterView, ServiceView, Symptom};
 
@@ -338,7 +338,7 @@ fn summarize_dsr(view: &ClusterView<'_>) -> Vec<DsrSummary> {
 fn summarize_routing(view: &ClusterView<'_>) -> RoutingSummary {
     let mut summary = RoutingSummary::default();
     for daemon in view.reporting_agents().filter_map(|(_, agent)| agent.routing_daemon()) {
-        let established = daemon.sessions.iter().filter(|session| session.state == "Established");
+        let established = daemon.sessions.iter().filter(|session| session.is_established());
         *summary.daemons.entry(daemon.name.clone()).or_default() += 1;
         summary.sessions += daemon.sessions.len();
         summary.established += established.count();
@@ -427,7 +427,7 @@ impl Report for StatusReport {
         }
 
         for DsrSummary { status, nodes } in &self.forwarding {
-            let mut state = status.message.trim_start_matches("forwarding is ").to_owned();
+            let mut state = describe_dsr_state(status).to_owned();
             if status.is_fault() || status.is_flow_table_full() {
                 state = style.paint(TextColor::Yellow, &state);
             }

@@ -1,7 +1,7 @@
 //! Determines which finding explains a Service's symptom. Each code lists the symptoms that it can cause, and the rules
 //! here check whether a particular finding applies.
 
-use crds::lbnode::{AnnouncementProblem, ESTABLISHED, UnadvertisedReason};
+use crds::lbnode::{AnnouncementProblem, UnadvertisedReason};
 use crds::{Family, ServiceKey, conflict};
 
 use super::codes::{CodeProperty, PLB305};
@@ -110,7 +110,7 @@ impl<'a> Diagnosis<'a> {
         let mut sessions = daemons.flat_map(|daemon| &daemon.sessions);
         sessions.any(|session| {
             let family = session.neighbor.parse().ok().map(Family::of);
-            session.state == ESTABLISHED && family.is_none_or(|family| family == Family::of(vip.ip))
+            session.is_established() && family.is_none_or(|family| family == Family::of(vip.ip))
         })
     }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::annotations::{self, BRAND};
+use crds::lbnode::BgpSession;
 use crds::record::ServiceRecord;
 use crds::service::{ingress, is_load_balancer};
 use crds::{Announce, ServiceKey};
@@ -321,7 +322,7 @@ fn step_for_pool_addresses(
         ports: current_ips.iter().filter_map(|ip| Some((*ip, port?))).collect(),
         local_addresses: current_ips.iter().copied().filter(is_local).collect(),
         addresses: current_ips.into_iter().collect(),
-        lacks_bgp_session: is_routed && !sessions.any(|session| session.state == "Established"),
+        lacks_bgp_session: is_routed && !sessions.any(BgpSession::is_established),
         ..MigrationStep::new(strategy, key, annotations)
     })
 }

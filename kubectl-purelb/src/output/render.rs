@@ -7,10 +7,10 @@ use std::io::Write as _;
 
 use anyhow::Context;
 use crds::event::sanitize_line;
-use crds::lbnode::DsrStatus;
 pub use crds::list::join_first;
 pub(crate) use daemon::describe_causes;
 pub(crate) use decisions::allocation::message_parts::join_all;
+pub(crate) use decisions::diagnosis::nodes::{describe_dsr, describe_dsr_state};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -428,12 +428,6 @@ pub(crate) fn describe_move_cause(cause: &str) -> &str {
         "elected" => "new owner preferred",
         other => other,
     }
-}
-
-/// Returns a node's status message about direct server return (DSR), with the agents' term "forwarding" replaced by
-/// "DSR".
-pub(crate) fn describe_dsr(status: &DsrStatus) -> String {
-    status.message.replacen("forwarding is ", "DSR is ", 1)
 }
 
 /// Formats a count with its noun, such as `1 Service` or `2 Services`.

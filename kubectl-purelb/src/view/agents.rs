@@ -3,9 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use crds::LBNodeAgent;
 use crds::lbnode::{DsrStatus, Interface, LBNodeStatus, RoutingDaemon};
+use decisions::diagnosis::nodes::{REPORT_TTL, is_agent_down};
 use decisions::placement::api_cache::ApiCache;
 use decisions::placement::config::{self, ConfigError, NodeConfig};
 use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
@@ -18,8 +20,9 @@ use kube::ResourceExt;
 use super::agent_scheduling::daemonset_selects;
 use crate::cluster::snapshot::{ClusterSnapshot, filter_by_namespace, pod_node};
 
-/// An agent is considered gone if it hasn't reported for this long. A running agent writes its LBNode once a minute.
-const AGENT_TIMEOUT_SECONDS: u64 = 2 * crds::lbnode::RENEW_SECONDS + 30;
+/// A report's age compares two machines' clocks, whose offset can't always be measured. An agent is given the benefit
+/// of this much doubt.
+const CLOCK_TOLERANCE: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgentLiveness {
@@ -64,7 +67,7 @@ impl AgentView<'_> {
     pub(crate) fn may_keep_vips(&self) -> bool {
         // The VIPs' lifetime starts when the agent stops, which can be up to one reporting interval after its last
         // report. The limit also leaves time for the standby node to take over.
-        let limit = i64::from(RETAINED_ADDRESS_SECONDS) + AGENT_TIMEOUT_SECONDS.cast_signed();
+        let limit = i64::from(RETAINED_ADDRESS_SECONDS) + REPORT_TTL.as_secs().cast_signed();
         let is_recent = matches!(self.liveness, AgentLiveness::Stale(seconds) if seconds <= limit);
         self.is_removed && is_recent && !self.is_node_down()
     }
@@ -264,9 +267,10 @@ fn agent_liveness(cluster: &ClusterSnapshot, status: Option<&LBNodeStatus>, is_e
     };
 
     let age_seconds = cluster.seconds_since(renewed.0);
+    let certain_age = Duration::from_secs(age_seconds.unsigned_abs()).saturating_sub(CLOCK_TOLERANCE);
     if status.withdrawn && !is_excluded {
         AgentLiveness::Stopped
-    } else if status.is_marked_down() || age_seconds > AGENT_TIMEOUT_SECONDS.cast_signed() {
+    } else if is_agent_down(status, certain_age) {
         AgentLiveness::Stale(age_seconds)
     } else {
         AgentLiveness::Reporting

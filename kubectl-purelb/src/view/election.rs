@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
-use crds::lbnode::{ESTABLISHED, ElectionFlags, ElectionInputs};
+use crds::lbnode::{BgpSession, ElectionFlags, ElectionInputs};
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::conflict::ConflictDetector;
@@ -259,7 +259,7 @@ fn has_bgp_session(agent: &AgentView<'_>) -> bool {
         .routing_daemon()
         .into_iter()
         .flat_map(|daemon| &daemon.sessions)
-        .any(|session| session.state == ESTABLISHED)
+        .any(BgpSession::is_established)
 }
 
 pub(super) fn to_candidate(agent: &AgentView<'_>) -> CandidateNode {

@@ -286,7 +286,7 @@ fn node_faults_get_findings() {
             "one that hears nobody",
             |cluster| agent_status(cluster, 1).members = 1,
             "PLB201",
-            "b receives gossip from no other agent, and 3 agents are running",
+            "b receives gossip from no other agent, although others are running",
         ),
         (
             "no LBNodeAgent",
@@ -367,7 +367,7 @@ fn node_faults_get_findings() {
                 );
             },
             "PLB209",
-            "session with 10.0.9.9 is not established (Active)",
+            "session with 10.0.9.9 (Active) is not established",
         ),
         (
             "IPVS",
@@ -506,7 +506,7 @@ fn unusable_nodes_and_pods_get_findings() {
                 agent_status(cluster, 0).routing_daemon = Some(serde_json::from_value(daemon).unwrap());
             },
             "PLB210",
-            "BIRD on this node does not answer the agent: Connection refused",
+            "BIRD does not answer the agent, so it is unknown whether routers learn this node's VIPs: Connection refused",
         ),
     ]);
 }
@@ -544,7 +544,7 @@ fn group_problems_get_findings() {
             ],
             NO_EDIT,
             "PLB306",
-            "a routing daemon, but no agent finds one",
+            "a routing daemon, but no agent has found one",
         ),
         (
             "a group that was edited while Services had its addresses",

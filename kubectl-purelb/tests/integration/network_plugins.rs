@@ -148,7 +148,7 @@ fn routed_service_counts_once_and_calicos_peers_count_as_a_daemon() {
         spec: {type: LoadBalancer, clusterIP: 10.96.0.9, ipFamilies: [IPv4, IPv6], ports: [{port: 80}]},
         status: {loadBalancer: {ingress: [{ip: 198.18.7.1}, {ip: 'fd07::1'}]}}}";
     let mut cluster = cluster_with(&[GROUP, SERVICE]);
-    assert!(finding_message(&cluster, "PLB306").contains("cannot reach 1 Service:"));
+    assert!(finding_message(&cluster, "PLB306").contains("has 1 routed Service,"));
 
     cluster.network_plugins.has_calico_peers = true;
     assert!(!has_code(&cluster, "PLB306"));

@@ -10,7 +10,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use crds::lbnode::RENEW_SECONDS;
 use crds::prefix::{self, MAX_OLD_PREFIXES};
 use crds::servicegroup::{DetectedSubnets, Group, OldPrefix};
 use ipnet::{IpNet, Ipv6Net};
@@ -20,10 +19,9 @@ use regex::Regex;
 
 use super::reserved::ReservedAddresses;
 use crate::Uptime;
+use crate::diagnosis::nodes::REPORT_TTL;
 use crate::interface_pattern::{is_plain_name, parse_pattern};
 
-/// A node's report expires if its agent doesn't renew it within this time.
-const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
 /// After the IPv6 prefix changes, a Service keeps its addresses in at most this many old prefixes.
 const MAX_ACTIVE_OLD_PREFIXES: usize = 3;
 

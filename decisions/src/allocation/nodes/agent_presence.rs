@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::lbnode::{AGENT_DOWN, ESTABLISHED, LBNodeStatus, RENEW_SECONDS};
+use crds::lbnode::{AGENT_DOWN, BgpSession, LBNodeStatus};
 use crds::problem::NodeProblem;
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::Uptime;
+use crate::diagnosis::nodes::{AGENT_DOWN_MESSAGE, RENEWAL_TIMEOUT, has_missed_renewal, is_partitioned};
 use crate::lists::parse_valid;
 
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 3 / 2);
 /// After one agent reports a drop in the gossip member count, every other running agent is expected to report the drop
 /// within this time.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -69,14 +69,14 @@ pub(crate) fn is_routing(status: &LBNodeStatus) -> bool {
         .routing_daemon
         .as_ref()
         .map_or(&[][..], |daemon| &daemon.sessions);
-    status.routed > 0 && (sessions.is_empty() || sessions.iter().any(|session| session.state == ESTABLISHED))
+    status.routed > 0 && (sessions.is_empty() || sessions.iter().any(BgpSession::is_established))
 }
 
 #[derive(Debug, Default)]
 struct TrackedAgent {
     report: PresenceReport,
     is_down: bool,
-    renewal_deadline: Uptime,
+    reported_at: Uptime,
     /// When the agent last reported a drop in the gossip member count.
     loss_reported_at: Option<Uptime>,
     /// Set if a peer has reported a drop in the gossip member count, and this agent hasn't reported the drop yet. Holds
@@ -115,7 +115,7 @@ impl AgentPresence {
         let agent = TrackedAgent {
             report: report.clone(),
             is_down: report.is_marked_down,
-            renewal_deadline: now + RENEWAL_TIMEOUT,
+            reported_at: now,
             loss_reported_at: previous.loss_reported_at,
             awaited_loss: previous.awaited_loss.filter(|_| may_be_last_write && !previous.is_down),
         };
@@ -143,10 +143,10 @@ impl AgentPresence {
             let overdue = agent.awaited_loss.take_if(|(deadline, _)| *deadline <= now);
             let peer_members = overdue.and_then(|(_, peer)| members.get(&peer));
             agent.is_down |= peer_members.is_some_and(|count| *count < agent.report.members);
-            agent.is_down |= agent.renewal_deadline <= now;
+            agent.is_down |= has_missed_renewal(now.saturating_duration_since(agent.reported_at));
 
             if !agent.is_down {
-                deadlines.push(agent.renewal_deadline);
+                deadlines.push(agent.reported_at + RENEWAL_TIMEOUT);
                 deadlines.extend(agent.awaited_loss.as_ref().map(|(deadline, _)| *deadline));
             }
         }
@@ -203,9 +203,9 @@ impl AgentPresence {
     /// counted if its member count is lower than the number of [announcing nodes](Self::announcing_nodes). Agents that
     /// are down or withdrawn aren't counted.
     pub fn count_partitioned(&self) -> usize {
-        let total = u32::try_from(self.announcing_nodes().count()).unwrap_or(u32::MAX);
+        let total = self.announcing_nodes().count();
         self.running()
-            .filter(|(_, report)| !report.is_withdrawn && report.members < total)
+            .filter(|(_, report)| !report.is_withdrawn && is_partitioned(report.members, total))
             .count()
     }
 
@@ -224,9 +224,9 @@ pub fn agent_down_problem() -> NodeProblem {
     NodeProblem {
         source: None,
         reason: AGENT_DOWN.to_owned(),
-        message:
-            "the agent is down or cannot reach the API server, so this report is outdated. Check the node and its \
-             lbnodeagent Pod. If the node should have no agent, delete this LBNode"
-                .to_owned(),
+        message: format!(
+            "{AGENT_DOWN_MESSAGE}, so this report is outdated. Check the node and its lbnodeagent Pod. If the node \
+             should have no agent, delete this LBNode"
+        ),
     }
 }

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crds::event::{Notice, Reason, truncate};
-use crds::lbnode::{BgpSession, DsrStatus, ESTABLISHED, LBNodeStatus, MAX_PROBLEM_BYTES, RENEW_SECONDS, RoutingDaemon};
+use crds::lbnode::{BgpSession, DsrStatus, LBNodeStatus, MAX_PROBLEM_BYTES, RoutingDaemon};
 use strum::VariantArray;
 
 use crate::Uptime;
-use crate::allocation::message_parts::{self, truncate_node_text};
+use crate::allocation::message_parts::truncate_node_text;
+use crate::diagnosis::nodes::{self as diagnosis, AGENT_DOWN_MESSAGE, DOWN_SESSION_ADVICE, RENEWAL_TIMEOUT};
 
 /// Health of a node, as its LBNode reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,10 +61,6 @@ fn truncate_daemon_status(daemon: &RoutingDaemon) -> RoutingDaemon {
     }
 }
 
-/// How long an agent counts as alive after it has written its LBNode.
-const ALIVE_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
-/// An agent is considered unresponsive after this long without an LBNode update. Agents renew once a minute.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 3 / 2);
 /// If two nodes' gossip member counts change within this time of each other, the same network partition is assumed to
 /// have caused both changes.
 const PARTITION_WINDOW: Duration = Duration::from_secs(10);
@@ -133,11 +130,13 @@ struct MonitoredNode {
 }
 
 impl MonitoredNode {
+    fn is_agent_down(&self, now: Uptime) -> bool {
+        diagnosis::has_missed_renewal(now.saturating_duration_since(self.seen_at))
+    }
+
+    /// Whether the agent is known to take part in gossip. An LBNode from the initial list doesn't show that.
     fn is_alive(&self, now: Uptime) -> bool {
-        !self.health.is_withdrawn
-            && self
-                .written_at
-                .is_some_and(|at| now.saturating_duration_since(at) < ALIVE_TIMEOUT)
+        !self.health.is_withdrawn && self.written_at.is_some() && !self.is_agent_down(now)
     }
 
     /// Whether this node was evidently running while the node `isolated` had no peers. There are two signs: this node
@@ -145,7 +144,7 @@ impl MonitoredNode {
     /// and is now below `alive`, the number of live agents.
     fn confirms_isolation_of(&self, isolated: &Self, alive: usize) -> bool {
         let wrote_since = self.written_at > Some(isolated.members_changed_at);
-        let lacks_members = usize::try_from(self.health.members).is_ok_and(|members| members < alive);
+        let lacks_members = diagnosis::is_partitioned(self.health.members, alive);
         let is_simultaneous = self.members_changed_at.abs_diff(isolated.members_changed_at) < PARTITION_WINDOW;
         wrote_since || (lacks_members && is_simultaneous)
     }
@@ -276,7 +275,7 @@ impl NodeProblemTracker {
 
         let active = self.nodes.values().filter(|node| !node.health.is_withdrawn);
         deadlines
-            .chain(active.map(|node| node.seen_at + SILENCE_TIMEOUT))
+            .chain(active.map(|node| node.seen_at + RENEWAL_TIMEOUT))
             .filter(|deadline| *deadline > now)
             .min()
     }
@@ -321,30 +320,26 @@ impl NodeProblemTracker {
             return CheckResult::Unknown;
         }
 
-        CheckResult::Failed(format!(
-            "The agent of node {name} reaches no other agent on ports 7934 and 7935, though they are running. An \
-             address may be on two nodes. Open TCP and UDP port 7934 and UDP port 7935 between {name} and the other \
-             nodes, in firewalls and network policies for hosts. Check that all agents have the same gossip key"
-        ))
+        let message = diagnosis::partition_message(&[name], node.health.members);
+        CheckResult::Failed(format!("The agent of node {message}"))
     }
 
     /// Checks that an agent still updates its LBNode. If no agent does, the API server is assumed to be at fault.
     fn check_renewal(&self, now: Uptime, name: &str, node: &MonitoredNode) -> CheckResult {
-        let is_stale = |node: &MonitoredNode| now.saturating_duration_since(node.seen_at) >= SILENCE_TIMEOUT;
         if node.health.is_withdrawn {
             return CheckResult::Unknown;
         }
-        if !is_stale(node) {
+        if !node.is_agent_down(now) {
             return CheckResult::Healthy;
         }
-        if self.nodes.values().all(is_stale) {
+        if self.nodes.values().all(|node| node.is_agent_down(now)) {
             return CheckResult::Unknown;
         }
 
         CheckResult::Failed(format!(
-            "The agent of node {name} has stopped updating its LBNode, so the LBNode may be outdated. The node keeps \
-             its addresses while it runs; if it is dead, other nodes have them. Check the node and its Pod: kubectl \
-             get pods -n NAMESPACE -o wide --field-selector spec.nodeName={name}"
+            "On node {name}, {AGENT_DOWN_MESSAGE}, so its LBNode may be outdated. The node keeps its addresses while \
+             it runs; if it is dead, other nodes have them. Check the node and its Pod: kubectl get pods -n NAMESPACE \
+             -o wide --field-selector spec.nodeName={name}"
         ))
     }
 }
@@ -360,21 +355,17 @@ fn check_dsr(name: &str, node: &MonitoredNode) -> CheckResult {
         Some(status) if status.active => CheckResult::Healthy,
         Some(status) if status.is_fault() => CheckResult::Failed(format!(
             "On node {name}, {}. Services still work, but open connections break if the node that owns their VIP dies",
-            status.message
+            diagnosis::describe_dsr(status)
         )),
         _ => CheckResult::Unknown,
     }
 }
 
 fn check_routing_daemon(name: &str, node: &MonitoredNode) -> CheckResult {
-    let daemon = node.health.daemon.as_ref();
-    match daemon.map(|daemon| (&daemon.name, &daemon.problem)) {
+    match node.health.daemon.as_ref().map(diagnosis::silent_daemon_message) {
         None => CheckResult::Unknown,
-        Some((daemon, Some(problem))) => CheckResult::Failed(format!(
-            "{daemon} on node {name} does not answer, so it is unknown whether routers learn the node's addresses: \
-             {problem}"
-        )),
-        Some(_) => CheckResult::Healthy,
+        Some(Some(message)) => CheckResult::Failed(format!("On node {name}, {message}")),
+        Some(None) => CheckResult::Healthy,
     }
 }
 
@@ -384,30 +375,18 @@ fn check_bgp_sessions(name: &str, node: &MonitoredNode) -> CheckResult {
         return CheckResult::Unknown;
     };
 
-    let daemon_name = &daemon.name;
-    let total = daemon.sessions.len();
-    let down: Vec<String> = daemon
-        .sessions
-        .iter()
-        .filter(|session| session.state != ESTABLISHED)
-        .map(|session| format!("{} ({})", session.neighbor, session.state))
-        .collect();
+    let down: Vec<&BgpSession> = diagnosis::down_sessions(daemon).collect();
     if down.is_empty() {
         return CheckResult::Healthy;
     }
 
-    let effect = if down.len() == total {
-        "no router sends anything to this node"
+    let message = diagnosis::down_sessions_message(daemon, &down);
+    let effect = if down.len() == daemon.sessions.len() {
+        "No router sends traffic to this node"
     } else {
-        "the other routers still send traffic to this node"
+        "The other routers still send traffic to this node"
     };
-    CheckResult::Failed(format!(
-        "{} of {total} BGP sessions of {daemon_name} on node {name} {} down: {}: {effect}. Check that router and the \
-         link to it",
-        down.len(),
-        if down.len() == 1 { "is" } else { "are" },
-        message_parts::join_limited(&down, ", ")
-    ))
+    CheckResult::Failed(format!("On node {name}, {message}. {effect}. {DOWN_SESSION_ADVICE}"))
 }
 
 /// Builds the message for the event that says a problem is resolved.

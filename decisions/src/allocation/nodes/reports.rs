@@ -22,7 +22,6 @@ use crds::lbnode::{
     AnnouncementProblem, LBNodeStatus, MAX_DEAD_NODES, MAX_GATEWAYS, MAX_HOST_ADDRESSES, MAX_MOVES, MAX_VIPS,
     UnadvertisedReason, UnannouncedAddress,
 };
-use crds::lbnodeagent::DUMMY_INTERFACE;
 use crds::pool::AddressRange;
 use crds::record::{self, Announced, Announcer, Granted, Owner, Owners, ServiceRecord};
 use crds::service::{ingress, is_traffic_local};
@@ -44,6 +43,7 @@ use crate::allocation::history::VipMoveReport;
 use crate::allocation::message_parts::{self, join_all, truncate_node_text};
 use crate::allocation::service_status::condition::REASON_OVERWRITTEN;
 use crate::allocation::service_status::ingress_ownership::foreign_entries;
+use crate::diagnosis::groups::{is_on_link, no_daemon_message, unmatched_pool_message};
 use crate::endpoint_slice::NodeNameHash;
 use crate::lists::parse_valid;
 use crate::netmask_votes::NetmaskVotes;
@@ -777,34 +777,19 @@ impl NodeReports {
 
         let contains_end =
             |net: &IpNet, pool: &Pool| net.contains(&pool.range.first()) || net.contains(&pool.range.last());
-        let is_in_subnet = |pool: &Pool| {
-            let subnets = self.subnets_of_remote_range(pool.range);
-            subnets.iter().any(|net| pool.range.is_inside(*net))
-        };
+        let is_in_subnet = |pool: &Pool| is_on_link(pool, self.subnets_of_remote_range(pool.range));
         let stays_local = || !group.pools().is_empty() && group.pools().iter().all(is_in_subnet);
-        let message = match group.announce {
-            Announce::Local => return None,
-            Announce::Remote if stays_local() => return None,
-            Announce::Remote => format!("its addresses are routed: they are on {DUMMY_INTERFACE} of every node, and"),
+        match group.announce {
+            Announce::Local => None,
+            Announce::Remote => (!stays_local()).then(no_daemon_message),
             Announce::Auto => {
-                let pool = group
-                    .pools()
-                    .iter()
-                    .find(|pool| !subnets.iter().any(|net| contains_end(net, pool)))?;
-                let listed: Vec<&IpNet> = subnets.iter().take(message_parts::MAX_LISTED + 1).collect();
-                format!(
-                    "no node has an interface in the subnet of its range {} (nodes have {}), so these addresses are \
-                     routed: they are on {DUMMY_INTERFACE} of every node. Is the range mistyped? If not, they",
-                    pool.text,
-                    message_parts::join_limited(&listed, ", ")
-                )
+                // A pool that is only partly on link may never assign a routed VIP.
+                let mut pools = group.pools().iter();
+                let pool = pools.find(|pool| !subnets.iter().any(|net| contains_end(net, pool)))?;
+                let node_subnets = message_parts::join_subnets(subnets, pool.range.family());
+                Some(unmatched_pool_message(&pool.text, &node_subnets))
             }
-        };
-
-        Some(format!(
-            "{message} need a routing daemon, but no agent has found one. Set bird.enabled or frr.enabled in the \
-             chart. Ignore this warning if Calico or GoBGP advertises them: agents cannot query these"
-        ))
+        }
     }
 
     /// All reports about an address.

@@ -15,6 +15,7 @@ use crate::allocation::addresses::ipam_query::provider_name;
 use crate::allocation::groups::validation::GroupValidity;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts;
+use crate::diagnosis::groups::{is_on_link, no_subnet_message};
 
 /// Condition type that is set while a group's ranges include addresses that are never assigned.
 pub const EXCLUDED_CONDITION: &str = "AddressesLeftOut";
@@ -76,23 +77,9 @@ pub fn no_subnet_warning(group: &Group, subnets: &BTreeSet<IpNet>) -> Option<Str
         .pools()
         .iter()
         .filter(|_| group.announce == Announce::Local)
-        .find(|pool| !subnets.iter().any(|net| pool.range.is_inside(*net)))?;
-    let range = &pool.text;
-    if let Some(interface) = &group.interface {
-        return Some(format!(
-            "no node announces {range}: none has an interface \"{interface}\" that is up. Correct \
-             spec.local.interface, or create the interface on the nodes"
-        ));
-    }
-
-    let listed = match Vec::from_iter(subnets).as_slice() {
-        [] => "none".to_owned(),
-        subnets => message_parts::join_limited(subnets, ", "),
-    };
-    Some(format!(
-        "no node announces {range}: it is not in any node's subnet (they have {listed}). Correct the range, set \
-         spec.local.interface, or make the group remote"
-    ))
+        .find(|pool| !is_on_link(pool, subnets.iter().copied()))?;
+    let node_subnets = message_parts::join_subnets(subnets, pool.range.family());
+    Some(no_subnet_message(group, &pool.text, pool.subnet.trunc(), &node_subnets))
 }
 
 /// The first problem that keeps a group from working, as a condition reason and message.

@@ -9,6 +9,7 @@ use crds::{Announce, Family, Pool, ServiceKey};
 use decisions::allocation::addresses::reserved::ReservedReason;
 use decisions::allocation::groups::validation::GroupValidity;
 use decisions::allocation::report::group_status::FOREIGN_HOSTS_CONDITION;
+use decisions::diagnosis::groups::{is_on_link, no_daemon_message, no_subnet_message, unmatched_pool_message};
 use ipnet::IpNet;
 use kube::core::Selector;
 
@@ -18,7 +19,7 @@ use crate::finding::codes::{
     PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310, PLB311, PLB312, PLB316,
 };
 use crate::finding::model::Finding;
-use crate::output::render::{join_first, pluralize, text_if};
+use crate::output::render::{join_first, pluralize};
 use crate::view::ClusterView;
 
 const MAX_LISTED_ITEMS: usize = 4;
@@ -98,17 +99,12 @@ pub(crate) fn check_ignored_groups(view: &ClusterView<'_>) -> impl Iterator<Item
     })
 }
 
-/// Describes the nodes' subnets in a clause for a finding's message.
-fn describe_node_subnets(view: &ClusterView<'_>, family: Family) -> String {
+/// Lists the nodes' subnets in an IP family, each with its number of nodes.
+fn list_node_subnets(view: &ClusterView<'_>, family: Family) -> String {
     let subnets = view.node_count_by_subnet();
     let in_family = subnets.iter().filter(|(net, _)| Family::of(net.addr()) == family);
     let texts = in_family.map(|(net, nodes)| format!("{net} ({})", pluralize(*nodes, "node")));
-    let texts = join_first(texts, MAX_LISTED_ITEMS, ", ");
-    if texts.is_empty() {
-        format!("no node that announces addresses has an {family} subnet")
-    } else {
-        format!("the nodes have {texts}")
-    }
+    join_first(texts, MAX_LISTED_ITEMS, ", ")
 }
 
 /// Finds pools that are in no node's subnet, and that cannot be routed either.
@@ -128,29 +124,10 @@ fn check_subnets(view: &ClusterView<'_>, name: &str, group: &Group, subject: &Su
 
     if group.announce == Announce::Local {
         let findings = services_by_subnet.into_iter().map(|(subnet, affected)| {
-            let (cause, advice) = match &group.interface {
-                Some(interface) => (
-                    format!("an interface \"{interface}\" that is up"),
-                    "Correct spec.local.interface, or create the interface on the nodes",
-                ),
-                None if group.following.prefix.map(IpNet::V6) == Some(subnet) => (
-                    "that prefix".to_owned(),
-                    "Check that the router still advertises a prefix, and that the nodes have the sysctl accept_ra=2, \
-                     because forwarding turns accept_ra=1 off",
-                ),
-                None => (
-                    "that subnet".to_owned(),
-                    "Correct the subnet, set spec.local.interface to the nodes' interface in that network, or make the \
-                     group remote",
-                ),
-            };
-            let message = format!(
-                "\"{name}\" is local in {subnet}, and no node has {cause}. So no node announces its addresses ({} \
-                 now); {}. {advice}",
-                pluralize(affected.len(), "Service"),
-                describe_node_subnets(view, Family::of(subnet.addr()))
-            );
-            PLB301.finding(subject, message)
+            let addresses = format!("{subnet} ({} now)", pluralize(affected.len(), "Service"));
+            let node_subnets = list_node_subnets(view, Family::of(subnet.addr()));
+            let fault = no_subnet_message(group, addresses, subnet, &node_subnets);
+            PLB301.finding(subject, format!("\"{name}\" is local, and {fault}"))
         });
         return findings.collect();
     }
@@ -161,15 +138,14 @@ fn check_subnets(view: &ClusterView<'_>, name: &str, group: &Group, subject: &Su
         return Vec::new();
     }
 
-    let subnets = join_first(services_by_subnet.keys(), MAX_LISTED_ITEMS, ", ");
-    let family = off_link.first().map_or(Family::V4, |pool| pool.range.family());
-    let cause = format!("no node has {subnets} ({}), so ", describe_node_subnets(view, family));
-    let message = format!(
-        "\"{name}\": {}its VIPs need a routing daemon, but no agent finds one. Without a static route or floating \
-         IP, clients cannot reach {}: see docs/routing.md",
-        text_if(group.announce == Announce::Auto, cause),
-        pluralize(routed, "Service")
-    );
+    let fault = if group.announce == Announce::Auto {
+        let subnets = join_first(services_by_subnet.keys(), MAX_LISTED_ITEMS, ", ");
+        let family = off_link.first().map_or(Family::V4, |pool| pool.range.family());
+        unmatched_pool_message(subnets, &list_node_subnets(view, family))
+    } else {
+        no_daemon_message()
+    };
+    let message = format!("\"{name}\" has {}, and {fault}", pluralize(routed, "routed Service"));
     vec![PLB306.finding(subject, message)]
 }
 
@@ -254,8 +230,10 @@ fn services_in<'a>(view: &'a ClusterView<'_>, pool: &Pool) -> impl Iterator<Item
 
 /// Whether a node has a pool's subnet, but keeps VIPs out of it. PLB221 or PLB222 reports the cause.
 fn is_withheld(view: &ClusterView<'_>, pool: &Pool) -> bool {
-    let mut subnets = view.active_agents().flat_map(|(_, agent)| agent.withheld_subnets());
-    subnets.any(|subnet| pool.range.is_inside(subnet))
+    is_on_link(
+        pool,
+        view.active_agents().flat_map(|(_, agent)| agent.withheld_subnets()),
+    )
 }
 
 /// Finds reserved cluster addresses inside a group's ranges, and assigned addresses that lie outside the ranges.

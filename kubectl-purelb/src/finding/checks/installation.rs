@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use decisions::diagnosis::nodes::AGENT_DOWN_MESSAGE;
 use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::api::events::v1::Event;
@@ -314,7 +315,7 @@ fn check_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Opt
         }
         AgentLiveness::Stopped => format!("the agent has stopped, so this node announces nothing: {pod}"),
         AgentLiveness::Stale(seconds) => format!(
-            "the agent has not reported for {}. The node or the agent is down, or cannot reach the API server; {pod}",
+            "{AGENT_DOWN_MESSAGE}. It has not reported for {}, and {pod}",
             format_age(seconds)
         ),
     };

@@ -6,6 +6,9 @@ use std::net::IpAddr;
 use crds::lbnode::DsrReason;
 use crds::problem::ProblemReason;
 use crds::{Family, LBNodeAgent, LBNodeStatus};
+use decisions::diagnosis::nodes::{
+    DOWN_SESSION_ADVICE, down_sessions, down_sessions_message, is_partitioned, partition_message, silent_daemon_message,
+};
 use decisions::placement::config::{ConfigError, namespaced_name};
 use ipnet::IpNet;
 use kube::ResourceExt;
@@ -84,11 +87,11 @@ pub(crate) fn check_node_ips(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// Finds agents that receive gossip from fewer agents than are running.
 fn check_gossip(view: &ClusterView<'_>) -> Vec<Finding> {
-    let total = u32::try_from(view.agent_reports().count()).unwrap_or(u32::MAX);
+    let total = view.agent_reports().count();
     let mut partitioned: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
     let mut connected = Vec::new();
     for (name, status) in view.agent_reports() {
-        if status.members < total {
+        if is_partitioned(status.members, total) {
             partitioned.entry(status.members).or_default().push(name);
         } else {
             connected.push(name);
@@ -99,8 +102,8 @@ fn check_gossip(view: &ClusterView<'_>) -> Vec<Finding> {
     // peers report it as dead, or if it is the only one that looks connected.
     let is_suspect = |node: &&&str| connected.len() == 1 || view.dead_nodes.contains(**node);
     let suspects: Vec<_> = connected.iter().filter(is_suspect).copied().collect();
-    let survivors = total as usize - suspects.len();
-    if !partitioned.is_empty() && partitioned.keys().all(|members| *members as usize >= survivors) {
+    let survivors = total - suspects.len();
+    if !partitioned.is_empty() && partitioned.keys().all(|members| !is_partitioned(*members, survivors)) {
         let others = join_first(partitioned.values().flatten(), MAX_LISTED_NODES, ", ");
         let nodes = join_first(&suspects, MAX_LISTED_NODES, ", ");
         let message = format!(
@@ -118,20 +121,7 @@ fn check_gossip(view: &ClusterView<'_>) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for (members, names) in partitioned {
-        let nodes = join_first(&names, MAX_LISTED_NODES, ", ");
-        let (verb, pronoun, reflexive) = match names.len() {
-            1 => ("receives", "it", "itself"),
-            _ => ("receive", "they", "themselves"),
-        };
-        let others = match members {
-            0 | 1 => "no other agent".to_owned(),
-            more => format!("{more} agents including {reflexive}"),
-        };
-        let message = format!(
-            "{nodes} {verb} gossip from {others}, and {total} agents are running. So {pronoun} may announce addresses \
-             that another node announces. Open TCP and UDP port 7934 between the nodes, and check that all agents use \
-             the same key, which is in the Secret purelb-memberlist"
-        );
+        let message = partition_message(&names, members);
         findings.push(finding_for_nodes(PLB201, &names, |_| Scope::Layer2, &message));
     }
     findings
@@ -367,12 +357,7 @@ fn check_bgp_sessions(view: &ClusterView<'_>) -> Vec<Finding> {
         let Some(daemon) = agent.routing_daemon() else { continue };
         let subject = Subject::node(name);
 
-        if let Some(problem) = &daemon.problem {
-            let message = format!(
-                "{} on this node does not answer the agent: {problem}. Check that it is running and that its socket \
-                 is where lbnodeagent.routingDaemon says",
-                daemon.name
-            );
+        if let Some(message) = silent_daemon_message(daemon) {
             findings.push(
                 PLB210
                     .finding(&subject, message)
@@ -380,23 +365,17 @@ fn check_bgp_sessions(view: &ClusterView<'_>) -> Vec<Finding> {
             );
         }
 
-        for session in daemon.sessions.iter().filter(|session| session.state != "Established") {
+        for session in down_sessions(daemon) {
             let is_link_local_gateway = session.neighbor.starts_with("fe80:") && peers_with_gateway(view);
             let advice = if is_link_local_gateway {
                 "The gateway is link-local, so the node connects from its link-local address, which a router that \
                  lists the nodes' ordinary addresses rejects. Replace address: gateway with the router's ordinary \
                  address, or let the router accept neighbours in fe80::/64"
             } else {
-                "Check the neighbour and the settings of both sides"
+                DOWN_SESSION_ADVICE
             };
-            let message = format!(
-                "{}'s session with {} is not established ({}), so routers behind it do not learn this node's \
-                 addresses. {advice}{}",
-                daemon.name,
-                session.neighbor,
-                session.state,
-                session_hint(view.cluster)
-            );
+            let fault = down_sessions_message(daemon, &[session]);
+            let message = format!("{fault}. {advice}{}", session_hint(view.cluster));
             let family = session.neighbor.parse().ok().map(Family::of);
             findings.push(
                 PLB209

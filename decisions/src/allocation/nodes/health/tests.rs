@@ -243,8 +243,9 @@ fn message_names_node_fault_and_fix() {
     let [(_, half_down)] = monitor.due_events(secs(10)).try_into().unwrap();
     assert_eq!(
         half_down.message,
-        "1 of 2 BGP sessions of BIRD on node a is down: 10.0.0.1 (Active): the other routers still send traffic to \
-         this node. Check that router and the link to it"
+        "On node a, BIRD's BGP session with 10.0.0.1 (Active) is not established, so that router does not learn this \
+         node's VIPs. The other routers still send traffic to this node. Check the neighbour, the link to it, and the \
+         settings of both sides"
     );
 
     let mut no_daemon = report_with_sessions(&[]);
@@ -256,8 +257,9 @@ fn message_names_node_fault_and_fix() {
         (silent.reason.name(), silent.message.as_str()),
         (
             "RoutingDaemonSilent",
-            "BIRD on node a does not answer, so it is unknown whether routers learn the node's addresses: no program \
-             listens there"
+            "On node a, BIRD does not answer the agent, so it is unknown whether routers learn this node's VIPs: no \
+             program listens there. Check that it is running and that its socket is where lbnodeagent.routingDaemon \
+             says"
         )
     );
 }

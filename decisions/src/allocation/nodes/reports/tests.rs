@@ -131,8 +131,7 @@ fn group_with_unexpected_routing_gets_warning() {
             "remote: {v4pool: {pool: 10.9.0.0/24, subnet: 10.9.0.0/24}}",
             vec![announcing_report(&[])],
             "",
-            "its addresses are routed: they are on kube-lb0 of every node, and need a routing daemon, but no agent has \
-             found one.",
+            "its VIPs need a routing daemon, but no agent has found one.",
         ),
         (
             "Auto, and the nodes have it",
@@ -146,9 +145,8 @@ fn group_with_unexpected_routing_gets_warning() {
             "{announce: Auto, local: {v4pool: {pool: 10.1.0.0/28, subnet: 10.1.0.0/24}}}",
             vec![announcing_report(&[])],
             "",
-            "no node has an interface in the subnet of its range 10.1.0.0/28 (nodes have 10.0.0.0/24), so these \
-             addresses are routed: they are on kube-lb0 of every node. Is the range mistyped? If not, they need a \
-             routing daemon",
+            "the VIPs in 10.1.0.0/28 are routed, because no node has an interface in that subnet; the nodes have \
+             10.0.0.0/24. Is the pool mistyped? If not, they need a routing daemon",
         ),
         (
             "Auto, and no node says a subnet",
