@@ -67,7 +67,8 @@ fn check_fallback(options: LabOptions) -> Result<()> {
             lab.exec("w12", ["sh", "-c", &filter_script("ip", "forward priority 0", &policy)])
                 .await?;
             site.open_burst(server)?;
-            ensure!(site.count_syns_at("w12", server, &["guarded"]).await? == 0, "{verdict}");
+            // The client keeps DSR for three seconds after the Pod's last answer.
+            site.wait_for_dsr(server, &["guarded"], "w12", false).await?;
             let warning = [&server.to_string(), "can't restrict"];
             events.wait_for_texts(&warning, LONG_TIMEOUT).await?;
             wait_until("explain shows the fallback", LONG_TIMEOUT, async || {
