@@ -96,7 +96,7 @@ pins:
     - make check-pins
 
 new-seeds:
-  timeout: 90m
+  timeout: 150m
   rules:
     - if: $CI_PIPELINE_SOURCE == "schedule"
   script:

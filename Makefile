@@ -13,7 +13,7 @@ demo := $(cluster) bird2 frr
 unit := $(images) conntrack curl debian-archive-keyring git iproute2 iptables mount nftables openssl procps util-linux
 vm := $(cluster) bird2 busybox-static conntrack containernetworking-plugins frr ipset iputils-arping kmod qemu-system-x86 tcpdump
 quick := $(demo) $(unit) shellcheck
-smoke := $(quick) apt dpkg gobgpd iputils-arping iputils-ping tcpdump
+smoke := $(quick) apt containernetworking-plugins dpkg gobgpd iputils-arping iputils-ping tcpdump
 test := $(smoke) $(vm) avahi-daemon chromium containerd ngtcp2-client ngtcp2-server python3-pip runc
 load := $(cluster) conntrack nginx wrk
 conformance := $(cluster) bird2 containerd containernetworking-plugins jq netcat-openbsd runc wget
@@ -29,7 +29,7 @@ PACKAGES := $(test)
 
 # Check that this machine can run the requested targets before spending minutes on compiling.
 LAB_TARGETS := demo lab test test-all tests quick-labs smoke smoke-labs slow-tests unit e2e versions conformance calico \
-  cilium flannel gateways vm kubeadm firewalls without-dup platforms stored-data bench% soak% %-test
+  cilium flannel gateways vm kubeadm firewalls without-dup platforms twins stored-data bench% soak% %-test
 ifneq ($(filter $(LAB_TARGETS),$(MAKECMDGOALS)),)
 obstacle := $(shell "$(dir $(lastword $(MAKEFILE_LIST))).ci/lab-obstacle" $(MAKECMDGOALS))
 else ifneq ($(filter check,$(MAKECMDGOALS)),)
@@ -62,15 +62,15 @@ ifneq ($(filter test test-all smoke check,$(MAKECMDGOALS)),)
 MAKEFLAGS += --keep-going
 endif
 
-# The demo, `make test` and `make smoke` accept any Kubernetes version that is available prebuilt
+# The demo, `make test`, `make smoke` and `make twins` accept any Kubernetes version that is available prebuilt
 # (e2e/kubernetes/build). All other targets need the newest version.
-ifeq ($(filter demo% lab test quick-labs smoke% prepare%,$(MAKECMDGOALS)),)
+ifeq ($(filter demo% lab test quick-labs smoke% prepare% twins,$(MAKECMDGOALS)),)
 export KUBERNETES ?= newest
 endif
 
 # Number of labs that run at a time. A lab is an end-to-end test with its own cluster. Four labs keep two cores busy.
-# `make test` and `make smoke` run two, because four labs with debug builds can starve an API server for seconds.
-THREADS ?= $(if $(filter quick-labs smoke-labs,$(MAKECMDGOALS)),2,4)
+# The targets with debug builds run two, because four can starve an API server for seconds.
+THREADS ?= $(if $(filter quick-labs smoke-labs twins,$(MAKECMDGOALS)),2,4)
 # Makes `make e2e` run only some of the labs. For example, 2/3 is the second of three shards. The default is all labs.
 SHARD ?=
 
@@ -84,6 +84,9 @@ build_optimised := cargo build $(optimised) --bins
 
 # Expands to the directory of the programs that go into the images, and compiles them if necessary.
 image_programs = $${PURELB_BIN_DIR:-$$(images/compile "$$(uname -m)-unknown-linux-musl" allocator lbnodeagent)}
+
+# Selects the programs that `make twins` tests.
+twin_programs = $(if $(RELEASED),PURELB_BIN_DIR=$$(e2e/released/build | tail -n 1))
 
 # All tests and e2e/labs share one debug build. Clippy runs as part of that build, because a separate run would check
 # all dependencies again. Each command passes --workspace, because selecting fewer packages would make Cargo recompile
@@ -406,12 +409,20 @@ old-kernel: needs-old-kernel needs-rust ## Run the kernel tests on Debian 11's L
 slow-tests: needs-test kubernetes ## Test the log of `api-address` after minutes without an API server
 	$(cargo_test) --quiet --test control_plane_vip -- --ignored minutes_without_ready_server
 
+twins: needs-smoke needs-rust demo-kubernetes ## Compare Services with plain twins in every pair of setups (SEED=1: other combinations; RELEASED=1: the last release)
+ifdef TWIN_SETUPS
+	$(twin_programs) e2e/labs --nocapture --ignored twins::chosen
+else
+	$(twin_programs) TWIN_SEED=$(SEED) e2e/labs --test-threads $(THREADS) twins::cluster_
+endif
+
 new-seeds: first_seed := $(or $(SEED),$(shell date +%s))
-new-seeds: $(if $(filter 0,$(shell id -u)),needs-unit,needs-compile) needs-rust ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
+new-seeds: $(if $(filter 0,$(shell id -u)),needs-unit,needs-compile) needs-rust ## Run property tests and the twin test with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
 	export SIMULATION_FIRST_SEED=$(first_seed) PROPTEST_RNG_SEED=$(first_seed) SIMULATION_PERCENT=500; status=0; \
 	$(cargo_test) --quiet --no-fail-fast --lib || status=1; \
 	if unshare --net true 2>/dev/null; then DSR_NETWORKS=600 DSR_NODES=300 $(cargo_test) --quiet --test dsr -- random_networks:: single_node:: || status=1; \
-	else .ci/not-run 'it needs root' random_networks:: single_node::; fi; \
+	  $(MAKE) --no-print-directory twins SEED=$(first_seed) || status=1; \
+	else .ci/not-run 'it needs root' random_networks:: single_node:: twins::; fi; \
 	cargo test $(optimised) --no-fail-fast --test controller || status=1; \
 	cargo test $(optimised) -- --ignored every_single_fault everyday_pairs || status=1; \
 	exit $$status

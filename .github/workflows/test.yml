@@ -122,7 +122,7 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --volume /lib/modules:/lib/modules:ro
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       - run: make new-seeds

@@ -380,11 +380,11 @@ async fn connect_pod(lab: &Lab, slot: &PodNetworkSlot) -> Result<()> {
         let routes = families.select([
             [
                 format!("route add {ipv4}/32 dev {ns} src {}", node.ipv4),
-                format!("neigh add {ipv4} lladdr {mac} dev {ns} nud permanent"),
+                format!("neigh replace {ipv4} lladdr {mac} dev {ns} nud permanent"),
             ],
             [
                 format!("route add {ipv6}/128 dev {ns} src {}", node.ipv6),
-                format!("neigh add {ipv6} lladdr {mac} dev {ns} nud permanent"),
+                format!("neigh replace {ipv6} lladdr {mac} dev {ns} nud permanent"),
             ],
         ]);
         run_ip_batch(lab.sandbox(), &node.ns, link.iter().chain(routes.iter().flatten()))?;

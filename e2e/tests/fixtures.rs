@@ -2,6 +2,7 @@
 
 pub(crate) mod calico;
 mod cluster;
+pub(crate) mod host_scripts;
 mod kubectl;
 mod load;
 mod manifests;

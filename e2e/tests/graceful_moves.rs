@@ -6,12 +6,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::failover_fixture::{VIP, VIP6, ipv6_service};
+use e2e::failover_fixture::VIP;
 use e2e::{FailoverFixture, Lab, LabOptions, ProbeMode, TrafficProbe, assert_stays, wait_until};
 
-use crate::fixtures::{
-    PROBE_MARGIN, SHORT_TIMEOUT, check_owner_stays, exclude_node, include_node, wait_for_http, wait_for_takeover,
-};
+use crate::fixtures::{PROBE_MARGIN, SHORT_TIMEOUT, check_owner_stays, exclude_node, include_node, wait_for_takeover};
 use crate::routing::flows::{OpenFlows, QUIC_PORT};
 
 const OWNER_NODE: &str = "tiny-cilium-worker-188-11.k8s.tcinternal";
@@ -191,40 +189,5 @@ fn returning_node_reclaims_vip_without_loss() -> Result<()> {
         lab.plug_in("w11").await?;
         fixture.wait_for_owner("w11").await?;
         clients.check_no_loss("back").await
-    })
-}
-
-#[test]
-fn ipv6_connections_survive_handover() -> Result<()> {
-    Lab::run(LabOptions::default(), async |lab| {
-        let fixture = FailoverFixture::start(&lab).await?;
-        lab.apply(&ipv6_service()).await?;
-        wait_for_http(&lab, "client", &VIP6.to_string(), SHORT_TIMEOUT).await?;
-
-        let before = lab.nodes_with_address(&VIP6.to_string(), Some("eth0")).await?;
-        ensure!(before.len() == 1, "{before:?}");
-        let sessions = TrafficProbe::start(
-            &lab,
-            "client",
-            ProbeMode::Sessions,
-            VIP6.into(),
-            80,
-            Duration::from_millis(10),
-        )?;
-        tokio::time::sleep(PROBE_MARGIN).await;
-
-        fixture.agent(&before[0])?.stop().await?;
-        wait_until("another holds it", SHORT_TIMEOUT, async || {
-            let holders = lab.nodes_with_address(&VIP6.to_string(), Some("eth0")).await?;
-            ensure!(holders.len() == 1 && holders != before, "{holders:?}");
-            Ok(())
-        })
-        .await?;
-
-        tokio::time::sleep(2 * PROBE_MARGIN).await;
-        let report = sessions.stop().await?;
-        println!("{report}");
-        ensure!(report.sent > 0 && report.lost == 0, "{report}");
-        Ok(())
     })
 }

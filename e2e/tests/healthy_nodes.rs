@@ -17,28 +17,25 @@ use futures::future::try_join_all;
 use serde_json::json;
 
 use crate::dsr::site::tcp_and_udp_ports;
+use crate::fixtures::host_scripts::{FORWARD_ONLY_DNAT, INPUT_ONLY_DOCUMENTED, STRICT_SOURCE_CHECKS, run_on};
 use crate::fixtures::{
     LONG_TIMEOUT, WAIT_TIMEOUT, apply_with_retries, get_field, get_ok, http_url, options_with_proxy,
 };
-use crate::vlan::site::run_script;
 
 /// The table. [`reset`] must undo what a row changes.
 #[rustfmt::skip]
 fn set_ups() -> Vec<SetUp> {
     use Cluster::{Firewalls, Iptables, Links, Routes};
     vec![
-        Firewalls.row("forwarding only by `ct status dnat`")
-            .on(WORKERS, r#"firewall forward "ct status dnat accept; $FROM_NODES""#),
+        Firewalls.row("forwarding only by `ct status dnat`").on(WORKERS, FORWARD_ONLY_DNAT),
         Firewalls.row("forwarding only by input interface").on(WORKERS, "firewall forward 'iifname eth0 accept'"),
         Firewalls.row("forwarding only by port, with rejections")
             .on(&NODES, "firewall forward 'th dport 80 accept; reject with icmpx admin-prohibited'"),
-        Firewalls.row("input only on the documented ports")
-            .on(&NODES, r#"firewall input "$FOR_KUBERNETES; tcp dport 7934 accept; udp dport 7934-7935 accept""#),
+        Firewalls.row("input only on the documented ports").on(&NODES, INPUT_ONLY_DOCUMENTED),
 
         Iptables.row("Docker's policy DROP, with the rules of kube-proxy and Flannel")
             .on(WORKERS, "drop_except_pods iptables 10.244.0.0/16; drop_except_pods ip6tables fd00:10:244::/48"),
-        Iptables.row("strict checks of sources").on(&NODES, "sysctl -qw net.ipv4.conf.all.rp_filter=1")
-            .on(&NODES, "filter inet prerouting 'icmpv6 type 135 accept; fib saddr . mark . iif oif missing drop'"),
+        Iptables.row("strict checks of sources").on(&NODES, STRICT_SOURCE_CHECKS),
         Iptables.row("a routing table for the subnet's sources")
             .on(WORKERS, "ip route add 10.31.0.0/16 dev eth0 table 100; ip route add default via $ROUTER table 100")
             .on(WORKERS, "ip route add throw 10.244.0.0/16 table 100; ip rule add from 10.31.0.0/16 table 100"),
@@ -61,33 +58,6 @@ fn set_ups() -> Vec<SetUp> {
             .on(WORKERS, "ip route del default"),
     ]
 }
-
-/// The start of every script.
-const SHELL_HELPERS: &str = r#"
-ROUTER=10.31.254.251
-LAN='m w11 w12 client router'
-FROM_NODES='ip saddr 10.31.188.0/28 accept; ip6 saddr fd00:10:31::188:0/120 accept'
-FOR_KUBERNETES='iifname lo accept; icmpv6 type 133-136 accept; tcp dport { 6443, 10250 } accept'
-# FAMILY HOOK RULES
-filter() { nft "table $1 site { chain ${2%% *} { type filter hook $2 priority 0; $3; }; }"; }
-# HOOK RULES: drops the packets of new connections that no rule accepts
-firewall() { filter inet $1 "policy drop; ct state established,related accept; $2"; }
-drop_except_pods() { $1 -P FORWARD DROP; for side in -s -d; do $1 -A FORWARD $side $2 -j ACCEPT; done; }
-
-# These run on the switch.
-# MTU HOST...
-set_mtu() { mtu=$1; shift; for host; do ip -n $host link set eth0 mtu $mtu; ip link set dev $host mtu $mtu; done; }
-# NODE ADDRESS...: gives a node the card eth1
-add_card() {
-    node=$1; shift; ip link add $node-second up master lan type veth peer name eth1 netns $node
-    ip -n $node link set eth1 up; ip -n $node address add "$@" dev eth1
-}
-# NUMBER: creates a Node without a machine
-add_node() {
-    echo "{apiVersion: v1, kind: Node, metadata: {name: site-$1, labels: {site: ''}},
-        status: {addresses: [{type: InternalIP, address: 10.31.188.$1}]}}" | kubectl create -f -
-}
-"#;
 
 const REMOVE_TABLES: &str = "nft list tables | sed -En 's/.* (site|purelb-.*)$/delete &/p' | nft -f -";
 const RESET_NODE: &str = "
@@ -238,18 +208,6 @@ impl SetUp {
         })
         .await
     }
-}
-
-async fn run_on(lab: &Lab, hosts: &[&str], script: &str) -> Result<()> {
-    let full_script = format!("{SHELL_HELPERS}{script}");
-    let runs = hosts.iter().map(async |host| {
-        let output = match *host {
-            ROOT => lab.kubectl_script(&full_script).await,
-            _ => run_script(lab, host, &full_script).await,
-        };
-        output.with_context(|| format!("on {host}"))
-    });
-    try_join_all(runs).await.map(drop)
 }
 
 /// Removes what rows and agents leave behind.

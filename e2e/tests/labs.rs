@@ -71,6 +71,7 @@ mod source_ranges;
 mod subnets;
 mod teams;
 mod traffic;
+mod twins;
 mod ui;
 mod unreadable;
 mod upgrade;

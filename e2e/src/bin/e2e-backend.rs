@@ -1,6 +1,6 @@
 //! Program in a Pod of the lab: a web server that returns the client's address, and an echo for datagrams.
 //!
-//! `e2e-backend NAMESPACE/POD NODE PORT…` responds on every port, by IPv4 and IPv6:
+//! `e2e-backend NAMESPACE/POD NODE PORT…` responds on every port, by IPv4 and IPv6, or only at `IP:PORT`:
 //! - HTTP/1.1 with keep-alive: the body is the client's `address:port` and a newline; the headers `x-client`, `x-pod`,
 //!   `x-node` name the client, the Pod and its node; the path `/headers` responds with the request's headers instead,
 //!   `/megabytes/N` with so many of the letter `x`, 64 at most, `/length` with the length of the request's body;
@@ -36,9 +36,12 @@ async fn main() -> Result<()> {
 
     let mut servers = tokio::task::JoinSet::new();
     for port in arguments {
-        let port: u16 = port.parse().with_context(|| format!("the port {port:?}"))?;
-        let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await?;
-        let udp_socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).await?;
+        let address: SocketAddr = match port.parse() {
+            Ok(number) => SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), number),
+            Err(_) => port.parse().with_context(|| format!("the port {port:?}"))?,
+        };
+        let listener = TcpListener::bind(address).await?;
+        let udp_socket = UdpSocket::bind(address).await?;
         e2e::enlarge_receive_buffer(&udp_socket);
         servers.spawn(serve_http(listener, identity.clone()));
         servers.spawn(serve_udp(udp_socket, identity.clone()));

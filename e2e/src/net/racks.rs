@@ -90,7 +90,7 @@ pub(crate) const THREE_RACKS: [Rack; 3] = [
 
 impl Rack {
     /// The switch's addresses on the link to the spine.
-    fn uplink_addresses(&self) -> (Ipv4Addr, Ipv6Addr) {
+    pub fn uplink_addresses(&self) -> (Ipv4Addr, Ipv6Addr) {
         let next = |address: u128| address + 1;
         let ipv4 = Ipv4Addr::from(u32::from(self.spine_ipv4) + 1);
         (ipv4, Ipv6Addr::from(next(self.spine_ipv6.into())))

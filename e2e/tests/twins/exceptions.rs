@@ -1,0 +1,111 @@
+//! The known differences from plain layer 2.
+
+use super::alarm::{Alarm, Fault};
+use super::events::Step;
+use super::services::{Pods, Policy, Pool, ServiceOption};
+
+pub(super) struct Exception {
+    pub(super) reason: &'static str,
+    /// A page of the manual, and the words there that tell users.
+    manual: (&'static str, &'static str),
+    applies: fn(&Alarm) -> bool,
+}
+
+pub(super) const EXCEPTIONS: &[Exception] = &[
+    Exception {
+        reason: "A UDP session stays with its terminating Pod on purpose, so that stateful protocols can finish",
+        manual: ("dsr-reference.md", "a UDP session keeps its Pod"),
+        applies: |alarm| {
+            alarm.fault == Fault::WorseUdpSession
+                && matches!(alarm.step, Step::EvictPod | Step::Drain)
+                && alarm.service_is(|service| service.policy == Policy::Local)
+        },
+    },
+    Exception {
+        reason: "A network policy sees a node IP if kube-proxy chooses the Pod, and `check` can't see policies",
+        manual: ("dsr-reference.md", "An allowed client is denied too whenever it"),
+        applies: |alarm| {
+            alarm.fault == Fault::SilentCheck
+                && alarm.setups.has("network-policy")
+                && alarm.service_is(|service| service.policy == Policy::Cluster && service.pods != Pods::HostNetwork)
+        },
+    },
+    Exception {
+        reason: "A VLAN without `gateway` may be meant for its own hosts, so the strict source check earns only a note",
+        manual: ("vlan.md", "reports this only as a note"),
+        applies: |alarm| {
+            alarm.fault == Fault::SilentCheck
+                && alarm.setups.has("rp-filter-1")
+                && alarm.service_is(|service| service.pool == Pool::VlanWithoutGateway)
+        },
+    },
+    Exception {
+        reason: "Without node IPs in the subnet there is no DSR, so connections break when a VIP returns to its node",
+        manual: ("vlan.md", "and again when it returns"),
+        applies: |alarm| {
+            alarm.fault == Fault::BrokenConnection
+                && alarm.step != Step::UpgradeAgents
+                && alarm.setups.has("vlan-without-node-ips")
+                && alarm.service_is(|service| service.pool.is_on_vlan())
+        },
+    },
+    Exception {
+        reason: "Without DSR, a shared VIP's owner can't serve a `Local` Service whose Pods are elsewhere",
+        manual: ("announcing-reference.md", "A shared VIP has one owner"),
+        applies: |alarm| {
+            alarm.is_about_failures()
+                && alarm.setups.has("vlan-without-node-ips")
+                && alarm.service_has(ServiceOption::Shared)
+                && alarm.service_is(|service| service.policy == Policy::Local && service.pool.is_on_vlan())
+                && alarm.service_is(|service| service.pods == Pods::OneNode)
+        },
+    },
+    Exception {
+        reason: "A host port with the Service's port number answers while kube-proxy has no Pod for a connection",
+        manual: ("security.md", "The host port still receives a connection to the VIP"),
+        applies: |alarm| {
+            let lacks_agent = matches!(
+                alarm.step,
+                Step::UpgradeAgents | Step::CrashWhilePodRestarts | Step::MovePodWithoutAgent | Step::RestartAgent
+            );
+            let has_changing_pods =
+                alarm.service_is(|service| service.pods != Pods::Nowhere) && alarm.step != Step::Idle;
+            alarm.fault == Fault::WrongPod
+                && alarm.setups.has("host-ports")
+                && (lacks_agent || has_changing_pods || alarm.step.resets_node())
+        },
+    },
+    Exception {
+        reason: "Only an agent advertises and withdraws a routed VIP, as only MetalLB's speaker does",
+        manual: (
+            "failover-reference.md",
+            "if its last Pod of a routed `Local` Service stops",
+        ),
+        applies: |alarm| {
+            (alarm.is_about_failures() || alarm.fault == Fault::SilentCheck)
+                && matches!(alarm.step, Step::CrashWhilePodRestarts | Step::MovePodWithoutAgent)
+                && alarm.service_is(|service| {
+                    (service.pool, service.policy, service.pods) == (Pool::Routed, Policy::Local, Pods::OneNode)
+                })
+        },
+    },
+];
+
+/// The index of the row that explains an alarm.
+pub(super) fn find(alarm: &Alarm) -> Option<usize> {
+    EXCEPTIONS.iter().position(|row| (row.applies)(alarm))
+}
+
+#[test]
+fn manual_tells_users_of_each_exception() -> anyhow::Result<()> {
+    assert!(EXCEPTIONS.len() <= 10, "fix a fault instead of adding a row");
+    for Exception {
+        manual: (page, words), ..
+    } in EXCEPTIONS
+    {
+        let text = std::fs::read_to_string(format!("{}/../docs/{page}", env!("CARGO_MANIFEST_DIR")))?;
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains(words), "{page} no longer says {words:?}");
+    }
+    Ok(())
+}
