@@ -117,10 +117,16 @@ impl ExternalIpIndex {
 
     /// The ports that Services open on an address.
     pub fn ports(&self, ip: IpAddr) -> impl Iterator<Item = Port> {
+        self.ports_except(ip, |_| false)
+    }
+
+    /// Like [`Self::ports`], without the Services that `is_skipped` accepts.
+    pub fn ports_except(&self, ip: IpAddr, is_skipped: impl Fn(&ServiceKey) -> bool) -> impl Iterator<Item = Port> {
         self.services_by_ip
             .get(&ip)
             .into_iter()
             .flatten()
+            .filter(move |key| !is_skipped(key))
             .filter_map(|key| self.services.get(key))
             .flat_map(|service| service.ports.iter().copied())
     }

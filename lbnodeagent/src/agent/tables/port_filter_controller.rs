@@ -189,7 +189,7 @@ impl PortFilterController {
             return Vec::new();
         }
 
-        let mut unserved = BTreeSet::new();
+        let (mut unserved, mut own_services) = (BTreeSet::new(), BTreeSet::new());
         let mut served: Vec<Port> = self.other_services.ports(vip).take(MAX_PORTS).collect();
         for (key, service) in ctx.cluster.managed_services().services_with_vip(vip) {
             let mut own = BTreeSet::new();
@@ -198,10 +198,12 @@ impl PortFilterController {
             }
             served.extend(service.all_ports().filter(|port| !own.contains(port)));
             unserved.append(&mut own);
+            own_services.insert(key);
         }
 
         // Another Service may serve the same port, for example through `externalIPs`.
-        for port in served.into_iter().chain(self.load_balancers.ports(vip).take(MAX_PORTS)) {
+        let external_ports = self.load_balancers.ports_except(vip, |key| own_services.contains(key));
+        for port in served.into_iter().chain(external_ports.take(MAX_PORTS)) {
             unserved.remove(&port);
         }
         unserved.into_iter().collect()
