@@ -79,7 +79,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "Only an agent advertises and withdraws a routed VIP, as only MetalLB's speaker does",
         manual: (
             "failover-reference.md",
-            "if its last Pod of a routed `Local` Service stops",
+            "it doesn't advertise the VIP until an agent starts",
         ),
         applies: |alarm| {
             (alarm.is_about_failures() || alarm.fault == Fault::SilentCheck)
