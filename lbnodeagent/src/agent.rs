@@ -569,6 +569,7 @@ impl Agent {
         let proxy = self.participation.service_proxy(ctx, &network.kernel);
         let calico = guards::calico_guard::ipv6_addresses(ctx);
         let routing = ReturnRouting::for_network(network, ctx.cluster.groups(), proxy, &calico);
+        self.dsr.set_closed_links(routing.closed_families());
         self.return_routing.set_routing(&mut ctx.tables, routing);
         self.health.update_subnets(ctx, network, config);
         network.eligibility.extend(self.health.restrictions());

@@ -181,6 +181,8 @@ pub struct DsrPlanner {
     pub peers: PeerList,
     /// This node's bridges.
     pub bridges: LocalBridges,
+    /// The links that admit only their own VIPs, by index and IP family.
+    pub closed_links: BTreeSet<(u32, Family)>,
     /// The nodes in other subnets.
     pub tunnel: TunnelPlanner,
     vips: VipTable,
@@ -338,7 +340,9 @@ impl DsrPlanner {
         if now >= self.rotate_targets_at {
             self.rotate_targets_at = now + PROBE_INTERVAL;
             let subnets = &self.peers.local().subnets;
-            self.probe_targets = self.vips.probe_targets(subnets, &self.probe_targets);
+            self.probe_targets = self
+                .vips
+                .probe_targets(subnets, &self.closed_links, &self.probe_targets);
         }
 
         self.health

@@ -143,6 +143,11 @@ pub struct ReturnRouting {
 }
 
 impl ReturnRouting {
+    /// The index and IP family of each closed link.
+    pub fn closed_families(&self) -> BTreeSet<(u32, Family)> {
+        self.closed_links.iter().map(|it| (it.link, it.family)).collect()
+    }
+
     /// Plans the routes and closed links. A range needs a route if it has a gateway, or if the node has no address in
     /// its subnet.
     pub fn for_network(

@@ -632,6 +632,10 @@ fn probes_use_vip_link_and_skip_mode_never() {
     assert_eq!(fixture.apply_next_update().unwrap().paths.verified.len(), 2);
 
     let mut fixture = PlannerFixture::new();
+    fixture.planner.closed_links = [(3, Family::V4)].into();
+    assert_eq!(links(fixture.run_check(Ok(()), &[])), [(2, ip(ROUTED_VIP))]);
+
+    let mut fixture = PlannerFixture::new();
     fixture.update_vip(ROUTED_VIP, Placement::Routed(routed_placement()), &never);
     fixture.update_vip(LOCAL_VIP, Placement::Local(routed_placement()), &never);
     assert_eq!(fixture.run_check(Ok(()), &[]), []);

@@ -376,18 +376,21 @@ impl VipTable {
     pub(super) fn probe_targets(
         &self,
         subnets: &BTreeMap<IpNet, u32>,
+        closed_links: &BTreeSet<(u32, Family)>,
         previous_targets: &BTreeMap<(u32, Family), SocketAddr>,
     ) -> BTreeMap<(u32, Family), SocketAddr> {
         let mut targets = BTreeMap::new();
         for key @ (link, family) in subnets.iter().map(|(subnet, link)| (*link, Family::of(subnet.addr()))) {
             let is_on_link = |ip: &IpAddr| subnets.iter().any(|(net, index)| *index == link && net.contains(ip));
+            // Autoconfigured addresses make peers of the nodes on a closed link, whose filter drops routed VIPs.
+            let is_open = !closed_links.contains(&key);
             let previous = previous_targets.get(&key);
             let after = previous.map_or(Bound::Unbounded, |target| Bound::Excluded(target.ip()));
             let ports = self
                 .vips
                 .range((after, Bound::Unbounded))
                 .chain(&self.vips)
-                .filter(|(ip, vip)| Family::of(**ip) == family && (vip.is_routed || is_on_link(ip)))
+                .filter(|(ip, vip)| Family::of(**ip) == family && ((vip.is_routed && is_open) || is_on_link(ip)))
                 .flat_map(|(ip, vip)| vip.ports.iter().map(move |port| (*ip, vip, port)));
             let best = ports
                 .filter(|(_, vip, port)| port.mode != DsrMode::Never || vip.has_moved)

@@ -178,6 +178,10 @@ impl DsrController {
         tunnel.peers.update(ctx.now.uptime, (name, address), members);
     }
 
+    pub(crate) fn set_closed_links(&mut self, links: BTreeSet<(u32, Family)>) {
+        self.planner.closed_links = links;
+    }
+
     pub(crate) fn record_tunnel_refusal(&mut self, ctx: &Context) {
         let is_refused = ctx.tables.error(OwnedTable::Tunnel).is_some();
         self.planner.set_tunnel_refused(is_refused);
