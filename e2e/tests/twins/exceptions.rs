@@ -89,6 +89,19 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
                 })
         },
     },
+    Exception {
+        reason: "An agent can't tell denied clients from a broken return path, so it doubts that it reaches an excluded node",
+        manual: (
+            "dsr-reference.md",
+            "`check` reports PLB439 for a Service whose only Pods are on excluded nodes",
+        ),
+        applies: |alarm| {
+            alarm.fault == Fault::NeedlessWarning
+                && alarm.setups.has("network-policy")
+                && alarm.setups.has("excluded-control-plane")
+                && alarm.detail.starts_with("PLB439 ")
+        },
+    },
 ];
 
 /// The index of the row that explains an alarm.
