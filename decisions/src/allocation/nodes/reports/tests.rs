@@ -110,7 +110,7 @@ fn group_with_unexpected_routing_gets_warning() {
             "remote: {v4pool: {pool: 10.0.0.0/23, subnet: 10.0.0.0/23}}",
             vec![announcing_report(&[])],
             "its range 10.0.0.0/23 overlaps the node subnet 10.0.0.0/24",
-            "its addresses are routed",
+            "its VIPs need a routing daemon",
         ),
         (
             "remote, around a subnet of nodes",
