@@ -106,6 +106,8 @@ impl Observer {
         cluster.check_agents_run()?;
 
         let (mut found, unserved) = self.confirm_failures(cluster, &rounds).await;
+        // A twin on the flushed node fails for the whole step, so one on another node sets no fair limit.
+        found.retain(|(fault, ..)| *fault != Fault::Outage || !step.resets_node());
         found.extend(
             rounds
                 .iter()
