@@ -23,7 +23,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     },
     Exception {
         reason: "A network policy sees a node IP if kube-proxy chooses the Pod, and `check` can't see policies",
-        manual: ("dsr-reference.md", "An allowed client is denied too whenever it"),
+        manual: ("dsr-reference.md", "the policy then sees a node IP"),
         applies: |alarm| {
             alarm.fault == Fault::SilentCheck
                 && alarm.setups.has("network-policy")
