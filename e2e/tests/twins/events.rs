@@ -1,4 +1,4 @@
-//! What happens to a cluster. Each event has steps, and the clients compare the Services with their twins in each.
+//! The cluster events. Each event has steps, and the clients compare the Services with their twins in each.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ const AGENT_SET: &str = "daemonset/lbnodeagent";
 /// Long enough for an agent to see a change of the Pods.
 const AGENT_LAG: Duration = Duration::from_secs(2);
 
-/// What `systemctl reload nftables` does: one transaction replaces all tables with the administrator's.
+/// As in `systemctl reload nftables`, one transaction replaces all tables with the administrator's.
 const RELOAD_RULESET: &str =
     "(echo flush ruleset; for table in site cni; do nft list table inet $table || true; done) | nft -f -";
 

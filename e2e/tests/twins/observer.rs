@@ -34,7 +34,7 @@ const BASELINE_SIZE: u32 = 6;
 type Attempts = BTreeMap<Path, Vec<Attempt>>;
 type UdpSession = JoinHandle<io::Result<Vec<Option<String>>>>;
 
-/// What the clients saw in one step.
+/// The clients' results for one step.
 pub(super) struct Observation {
     pub(super) alarms: Vec<Alarm>,
     /// The paths on which admitted clients keep failing, although a Pod could serve them.
@@ -223,7 +223,7 @@ impl Observer {
 
 type Found = (Fault, Path, String);
 
-/// What kube-proxy must do on a path of a twin, or `None` if its node can't reach a Pod.
+/// The expected outcome on a twin's path, or `None` if its node can't reach a Pod.
 fn expect_of_twin(cluster: &Cluster<'_>, path: &Path) -> Option<fn(&Outcome) -> bool> {
     let (service, nodes) = (path.service, cluster.choose_twin_nodes(path.service));
     let node = nodes.first()?;
@@ -238,7 +238,7 @@ fn expect_of_twin(cluster: &Cluster<'_>, path: &Path) -> Option<fn(&Outcome) -> 
     }
 }
 
-/// With session affinity, kube-proxy keeps the Pod that it chose at random, also if the client can't reach that Pod.
+/// With session affinity, kube-proxy keeps the Pod that it chose at random, even if the client can't reach that Pod.
 fn depends_on_luck(cluster: &Cluster<'_>, path: &Path) -> bool {
     let has_unreachable_pod = cluster.is_target_down || cluster.setups.breaks_plain_layer_2(path);
     path.service.has(ServiceOption::Affinity) && path.service.policy == Policy::Cluster && has_unreachable_pod

@@ -124,7 +124,7 @@ for peer in $NODE_IPS; do
     done
 done";
 
-/// What a CNI plugin makes of a network policy. It doesn't apply to the host network.
+/// The rules that a CNI plugin writes for a network policy. They don't apply to the host network.
 const ADMIT_ONLY_CLIENTS: &str = r#"
 nft "table inet cni { chain forward { type filter hook forward priority 0; ct state established,related accept
     ip daddr 10.244.$NUMBER.0/24 ip saddr != { $CLIENTS_IPV4 } drop

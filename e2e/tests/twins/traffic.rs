@@ -145,7 +145,7 @@ impl Display for Path {
     }
 }
 
-/// What happened to a new connection or to a single datagram.
+/// The result of a new connection or a single datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Served(Reply),
@@ -187,7 +187,7 @@ pub(super) struct Attempt {
     pub(super) twin: Outcome,
 }
 
-/// A connection that sends requests until it is told to stop.
+/// A connection that sends requests until the step ends.
 pub(super) struct OpenConnection {
     pub(super) path: Path,
     pub(super) first_reply: Reply,
@@ -275,7 +275,7 @@ impl Clients {
         })
     }
 
-    /// Sends datagrams from one port until it is told to stop, and returns the Pod that answered each.
+    /// Sends datagrams from one port until the step ends, and returns the Pod that answered each.
     pub(super) fn start_udp_session(
         &self,
         (path, side): (Path, Side),

@@ -159,7 +159,7 @@ fn has_overridden_static_ip(service: &Service) -> bool {
     both.is_some_and(|(annotated, field)| annotated.split(',').all(|ip| ip.trim() != field))
 }
 
-/// What entitles a Service to share an address.
+/// The reason why a Service may share an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SharingBasis<'a> {
     /// The Service already has the address.

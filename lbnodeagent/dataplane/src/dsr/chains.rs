@@ -252,7 +252,7 @@ pub(super) enum Chain {
     ServeLocally,
 }
 
-/// What the packet's priority field holds.
+/// The kind of value in the packet's priority field.
 #[cfg(test)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PriorityContent {

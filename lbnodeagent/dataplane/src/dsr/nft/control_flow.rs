@@ -54,7 +54,7 @@ fn longest_path_from<'a>(
     longest
 }
 
-/// What is known about a packet at one point of a path.
+/// The known state of a packet at one point of a path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct PacketState<'a> {
     priority: PriorityContent,
