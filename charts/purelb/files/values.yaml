@@ -55,6 +55,7 @@ probes:
 
 # Run a Job that updates outdated CRDs before each installation and upgrade, because Helm doesn't update them. Its ServiceAccount can patch
 # these CRDs and create any CRD, and is deleted when the Job succeeds. If false, apply the chart's crds/ directory yourself.
+# `helm template` never renders the Job, so pass it --include-crds (docs/gitops.md).
 crds:
   upgrade: true
 

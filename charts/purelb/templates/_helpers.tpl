@@ -277,8 +277,8 @@ An installation that takes over an existing LBNodeAgent leaves them unchanged.
 {{- end }}
 
 {{/*
-Not empty if a CRD of the cluster differs from the chart's, or if Helm has no cluster. A first installation has created them by now, so it
-needs no Job, and no Pod can hold it up.
+Not empty if a CRD of the cluster is missing or differs from the chart's. A first installation has created them by now, so it needs no Job,
+and no Pod can hold it up.
 */}}
 {{- define "purelb.crdsDiffer" -}}
 {{- range $path, $_ := .Files.Glob "crds/*.yaml" -}}

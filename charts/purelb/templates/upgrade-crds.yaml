@@ -1,5 +1,5 @@
 {{- include "purelb.defaults" . -}}
-{{- if and .Values.crds.upgrade (not .Values.plainManifest) (include "purelb.crdsDiffer" .) -}}
+{{- if and .Values.crds.upgrade (not .Values.plainManifest) (include "purelb.hasCluster" .) (include "purelb.crdsDiffer" .) -}}
 {{- /* Helm creates the objects in crds/ and never updates them, so this Job does. */ -}}
 {{- $hook := dict "root" . "component" "crds" "name" "purelb-crds" -}}
 apiVersion: v1

@@ -1,5 +1,5 @@
 {{- include "purelb.defaults" . -}}
-{{- if not .Values.plainManifest -}}
+{{- if and (not .Values.plainManifest) (include "purelb.hasCluster" .) -}}
 {{- $test := dict "root" . "component" "test" "name" "purelb-test" -}}
 {{- $hook := "helm.sh/hook: test\nhelm.sh/hook-delete-policy: before-hook-creation,hook-succeeded" -}}
 apiVersion: v1
