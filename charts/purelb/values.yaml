@@ -157,8 +157,8 @@ lbnodeagent:
   # Set to false if something else announces the VIPs, such as Calico's or Cilium's BGP.
   enabled: true
 
-  # The next six values configure the "default" LBNodeAgent. It uses purelb.io/v2 if localInterface, dummyInterface, garpConfig or
-  # addressConfig is set, and purelb.io/v1 otherwise.
+  # The next seven values configure the "default" LBNodeAgent. It uses purelb.io/v2 if localInterface, dummyInterface, garpConfig or an
+  # addressConfig option other than hidden is set, and purelb.io/v1 otherwise.
   #
   # Interface for local (layer 2) VIPs: a regular expression, or "default" for NICs with a default route or the node IP.
   localint: default
@@ -172,6 +172,9 @@ lbnodeagent:
   # Kernel address options: {localInterface, dummyInterface}, each with validLifetime, preferredLifetime and noPrefixRoute.
   # localInterface also takes hidden (docs/announcing-reference.md).
   addressConfig: {}
+  # Set to true to announce VIPs from nodes with the label node.kubernetes.io/exclude-from-external-load-balancers, which kubeadm and Talos
+  # give control-plane nodes (docs/announcing.md). If unset, the chart leaves the field alone.
+  ignoreExcludeLabel: null
 
   # Seconds (0 to 600) that a stopping agent waits for routers to converge after withdrawing its routed VIPs. The Pod's termination grace
   # period is 25 seconds longer.

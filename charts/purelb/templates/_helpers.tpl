@@ -269,10 +269,13 @@ DaemonSet is already this chart's when Helm runs again during the rollout. Alway
 {{/*
 Whether the LBNodeAgent needs fields of purelb.io/v2: "true" or "". PureLB's agents read only those fields, and an upgrade would remove them.
 An installation that takes over an existing LBNodeAgent leaves them unchanged.
+Hiding VIPs doesn't count, because the v2 object would overwrite a localInterface or dummyInterface that the user has patched.
 */}}
 {{- define "purelb.v2Agent" -}}
 {{- with .Values.lbnodeagent -}}
-{{- if or .localInterface .dummyInterface .garpConfig .addressConfig (and $.Release.IsUpgrade (include "purelb.hasPureLBAgents" $)) }}true{{ end }}
+{{- $addresses := .addressConfig | default dict -}}
+{{- $hasAddressOptions := or $addresses.dummyInterface (omit ($addresses.localInterface | default dict) "hidden") -}}
+{{- if or .localInterface .dummyInterface .garpConfig $hasAddressOptions (and $.Release.IsUpgrade (include "purelb.hasPureLBAgents" $)) }}true{{ end }}
 {{- end }}
 {{- end }}
 

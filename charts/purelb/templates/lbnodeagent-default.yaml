@@ -6,6 +6,10 @@ kind: LBNodeAgent
 metadata:
   {{- include "purelb.metadata" (dict "root" . "component" "lbnodeagent" "name" "default") | nindent 2 }}
 spec:
+  {{- /* An unset value leaves the field to whoever has patched it. */}}
+  {{- if kindIs "bool" .Values.lbnodeagent.ignoreExcludeLabel }}
+  ignoreExcludeLabel: {{ .Values.lbnodeagent.ignoreExcludeLabel }}
+  {{- end }}
   local:
     {{- with .Values.lbnodeagent }}
     {{- if $v2 }}
@@ -15,13 +19,13 @@ spec:
     garpConfig:
       {{- toYaml . | nindent 6 }}
     {{- end }}
-    {{- with .addressConfig }}
-    addressConfig:
-      {{- toYaml . | nindent 6 }}
-    {{- end }}
     {{- else }}
     localint: {{ .localint | quote }}
     extlbint: {{ .extlbint | quote }}
+    {{- end }}
+    {{- with .addressConfig }}
+    addressConfig:
+      {{- toYaml . | nindent 6 }}
     {{- end }}
     {{- end }}
   {{- with include "purelb.bgp.settings" . }}
