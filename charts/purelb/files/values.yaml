@@ -78,14 +78,15 @@ serviceGroup:
   name: default
   create: false
   # purelb.io/v1 or purelb.io/v2. Defaults to v2 if the spec has remote or external, and to v1 otherwise. In a v1 group, a VIP is local
-  # (layer 2) if a node has its subnet, and routed (BGP) otherwise.
+  # (layer 2) if a node has its subnet, and routed (BGP) otherwise. That hides a wrong subnet, so use v2 for a new group.
   apiVersion: ""
   # For example:
-  #   local:
-  #     v4pool:
-  #       subnet: 192.168.254.0/24
-  #       pool: 192.168.254.200-192.168.254.230
-  #       aggregation: default
+  #   apiVersion: purelb.io/v2
+  #   spec:
+  #     local:
+  #       v4pool:
+  #         subnet: 192.168.254.0/24
+  #         pool: 192.168.254.200-192.168.254.230
   spec: {}
 
 # The allocator assigns addresses to Services.

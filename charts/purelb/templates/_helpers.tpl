@@ -279,6 +279,22 @@ Hiding VIPs doesn't count, because the v2 object would overwrite a localInterfac
 {{- end }}
 {{- end }}
 
+{{/* The apiVersion of the chart's ServiceGroup. A local group defaults to v1, because PureLB's values use it for routed pools too. */}}
+{{- define "purelb.groupVersion" -}}
+{{- with .Values.serviceGroup -}}
+{{- .apiVersion | default (or (hasKey .spec "remote") (hasKey .spec "external") | ternary "purelb.io/v2" "purelb.io/v1") -}}
+{{- end -}}
+{{- end }}
+
+{{/* Not empty if the values create a ServiceGroup or the namespace has one. A lookup fails for a kind that the cluster doesn't serve. */}}
+{{- define "purelb.hasGroups" -}}
+{{- if or .Values.serviceGroup.create (regexMatch "kind\\W+ServiceGroup" (toJson .Values.extraObjects)) -}}
+true
+{{- else if .Capabilities.APIVersions.Has "purelb.io/v2/ServiceGroup" -}}
+{{- if (lookup "purelb.io/v2" "ServiceGroup" .Release.Namespace "").items }}true{{ end -}}
+{{- end -}}
+{{- end }}
+
 {{/*
 Not empty if a CRD of the cluster is missing or differs from the chart's. A first installation has created them by now, so it needs no Job,
 and no Pod can hold it up.

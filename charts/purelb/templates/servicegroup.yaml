@@ -1,8 +1,7 @@
 {{- include "purelb.defaults" . -}}
 {{- with .Values.serviceGroup }}
 {{- if .create -}}
-{{- $version := or (hasKey .spec "remote") (hasKey .spec "external") | ternary "purelb.io/v2" "purelb.io/v1" -}}
-apiVersion: {{ .apiVersion | default $version }}
+apiVersion: {{ include "purelb.groupVersion" $ }}
 kind: ServiceGroup
 metadata:
   name: {{ .name }}
