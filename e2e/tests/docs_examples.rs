@@ -87,6 +87,11 @@ fn command_in_chart_notes_creates_a_group() -> Result<()> {
         let script = format!("{command}\nkubectl get servicegroup default -n purelb -o jsonpath={{.kind}}");
         let output = lab.kubectl_script(&script).await?;
         ensure!(output.ends_with("ServiceGroup"), "{output}");
+
+        // The group outlives the release, and the example would overwrite it.
+        lab.helm(["uninstall", "purelb", "--namespace=purelb"]).await?;
+        let output = lab.helm(install).await?;
+        ensure!(!output.contains("kubectl apply"), "{output}");
         Ok(())
     })
 }

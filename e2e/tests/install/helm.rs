@@ -28,9 +28,10 @@ fn chart_lifecycle_loses_no_traffic() -> Result<()> {
         let key = gossip_key(&lab).await?;
         check_only_agent_is_unrestricted(&lab).await.context("Pod Security")?;
         check_second_release_refused(&lab).await.context("a second release")?;
-        lab.helm(["test", "purelb", "--namespace", NAMESPACE])
-            .await
-            .context("helm test")?;
+        // Helm also succeeds if the release has no test.
+        let tests = lab.helm(["test", "purelb", "--namespace", NAMESPACE]).await;
+        let tests = tests.context("helm test")?;
+        ensure!(tests.contains("purelb-test"), "{tests}");
 
         // As a baseline, probe an address that never moves: a busy machine may lose packets anyway.
         let node_port = lab

@@ -1,6 +1,8 @@
 //! The manual's upgrade command leads from the last release's chart to the defaults of this one, and keeps the user's
 //! values.
 
+mod rendered;
+
 use std::path::Path;
 use std::process::Command;
 
@@ -37,8 +39,6 @@ async fn check_upgrades(lab: &Lab, helm: impl AsyncFn(&str) -> Result<String>) -
     let upgrade = UPGRADING_PAGE.lines().find_map(|line| line.strip_prefix("    $ helm "));
     let upgrade = upgrade.context("the page has no command")?;
     let upgrade = upgrade.replace("charts/purelb", CHART_DIR);
-    let last_release = RELEASE_SCRIPT.lines().find_map(|line| line.strip_prefix("last="));
-    let last_release = last_release.context("no last release")?;
 
     // Hooks need a kubelet, so the test applies the definitions.
     lab.kubectl_script(&format!(
@@ -60,7 +60,7 @@ async fn check_upgrades(lab: &Lab, helm: impl AsyncFn(&str) -> Result<String>) -
     );
 
     helm(&uninstall).await?;
-    let released_chart = extract_chart(lab, last_release)?;
+    let released_chart = extract_released_chart(lab)?;
     install(&released_chart).await?;
     helm(&format!("{upgrade} --no-hooks")).await?;
     let actual = read_pod_templates(lab).await?;
@@ -103,8 +103,10 @@ async fn read_pod_templates(lab: &Lab) -> Result<String> {
     lab.kubectl(command.split(' ')).await
 }
 
-/// Copies the chart of a commit into the lab, and returns its path there.
-fn extract_chart(lab: &Lab, commit: &str) -> Result<String> {
+/// Copies the last release's chart into the lab, and returns its path there.
+fn extract_released_chart(lab: &Lab) -> Result<String> {
+    let commit = RELEASE_SCRIPT.lines().find_map(|line| line.strip_prefix("last="));
+    let commit = commit.context("no last release")?;
     let directory = format!("/run/lab/{commit}");
     std::fs::create_dir_all(lab.host_path(&directory))?;
 
