@@ -85,7 +85,9 @@ pub async fn run(
         // Handle all pending inputs in one step.
         let pending = iter::from_fn(|| input_rx.try_recv().ok());
         let now = Now::since(started_at);
-        for effect in controller.step(now, input.into_iter().chain(pending)) {
+        let effects = controller.step(now, input.into_iter().chain(pending));
+        runner.recorder.set_yielding(controller.has_queued_writes());
+        for effect in effects {
             runner.execute(effect);
         }
     }

@@ -1,6 +1,7 @@
 //! Writes Kubernetes events in a background task.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crds::event::Notice;
@@ -20,6 +21,10 @@ use crate::backoff::{Backoff, MAX_CONCURRENT_WRITES};
 /// The queue fills up while the API server is unreachable, and then drops its oldest events. Each event takes about 700
 /// bytes.
 const MAX_QUEUED_EVENTS: usize = 5_000;
+/// Events stop yielding to other writes when this many are queued, so that the queue doesn't overflow.
+const MAX_YIELDED_EVENTS: usize = 4_000;
+/// The concurrency from then on. It drains the queue even if each of the other writes causes two events.
+const MAX_CATCH_UP_WRITES: usize = 3 * MAX_CONCURRENT_WRITES;
 /// How many times an event is tried if the server responds with an internal error. The retries last long enough to
 /// cover an etcd leader election.
 const MAX_ATTEMPTS: usize = 4;
@@ -54,6 +59,10 @@ impl From<Event> for EncodedEvent {
 struct EventQueue {
     events: Mutex<VecDeque<EncodedEvent>>,
     not_empty: Notify,
+    /// Whether more urgent writes are waiting.
+    is_yielding: AtomicBool,
+    /// Signals that [`Self::concurrency`] may have grown.
+    has_room: Notify,
     /// Events that were evicted from the queue, or rejected by the API server.
     dropped: Counter,
 }
@@ -66,8 +75,24 @@ impl EventQueue {
             self.dropped.inc();
         }
         events.push_back(event);
+        if events.len() == MAX_YIELDED_EVENTS {
+            self.has_room.notify_one();
+        }
         drop(events);
         self.not_empty.notify_one();
+    }
+
+    /// How many events may be written at a time.
+    fn concurrency(&self) -> usize {
+        if !self.is_yielding.load(Ordering::Relaxed) {
+            return MAX_CONCURRENT_WRITES;
+        }
+        let queued = self.events.lock().unwrap_or_else(PoisonError::into_inner).len();
+        if queued < MAX_YIELDED_EVENTS {
+            1
+        } else {
+            MAX_CATCH_UP_WRITES
+        }
     }
 
     /// Puts a failed event back at the front of the queue. If the queue is full, the event is dropped, because it is
@@ -111,6 +136,13 @@ impl EventRecorder {
         }
     }
 
+    /// While `is_yielding` is set, events are written one at a time, which leaves the API server to other writes.
+    pub fn set_yielding(&self, is_yielding: bool) {
+        if self.queue.is_yielding.swap(is_yielding, Ordering::Relaxed) && !is_yielding {
+            self.queue.has_room.notify_one();
+        }
+    }
+
     /// Queues an event, which is retried during an outage. A rejected event is only logged, because all essential
     /// information is also in the objects' status.
     pub fn emit_event<K: Resource<DynamicType = ()>>(&self, object: &K, notice: &Notice) {
@@ -130,7 +162,7 @@ async fn run_event_writer(client: Client, queue: Arc<EventQueue>) {
     let mut in_flight = JoinSet::new();
 
     loop {
-        let max_in_flight = if backoff.is_failing() { 1 } else { MAX_CONCURRENT_WRITES };
+        let max_in_flight = if backoff.is_failing() { 1 } else { queue.concurrency() };
         let next_event = async {
             tokio::time::sleep_until(not_before).await;
             queue.wait_for_event().await
@@ -140,6 +172,7 @@ async fn run_event_writer(client: Client, queue: Arc<EventQueue>) {
             event = next_event, if in_flight.len() < max_in_flight => {
                 _ = in_flight.spawn(write_event(client.clone(), event));
             }
+            () = queue.has_room.notified() => {}
             Some(result) = in_flight.join_next() => match result {
                 Ok((_, Ok(()))) => _ = backoff.record_success(),
                 // An earlier attempt succeeded, but its response was lost.
@@ -188,7 +221,7 @@ async fn write_event(client: Client, event: EncodedEvent) -> (EncodedEvent, Resu
 mod tests {
     use super::*;
     use crds::event::Reason;
-    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
     use std::time::Duration;
 
     use http::{Request, Response, StatusCode};
@@ -315,6 +348,40 @@ mod tests {
             (MAX_CONCURRENT_WRITES + 1..=MAX_CONCURRENT_WRITES * MAX_ATTEMPTS).contains(&rejected),
             "{rejected}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn events_yield_to_a_burst_without_loss() {
+        const ROUND_TRIP: Duration = Duration::from_millis(10);
+        let server = Arc::new(FakeApiServer::default());
+        server.is_healthy.store(true, Ordering::SeqCst);
+        let inner = server.clone();
+        let service = tower::service_fn(move |_: Request<Body>| {
+            let server = inner.clone();
+            async move {
+                tokio::time::sleep(ROUND_TRIP).await;
+                server.respond()
+            }
+        });
+        let dropped = Counter::default();
+        let recorder = EventRecorder::new(Client::new(service, "default"), "test", "node", dropped.clone());
+
+        // In each round, all write slots finish a Service, which gets two events.
+        let (rounds, per_round) = (300, 2 * MAX_CONCURRENT_WRITES);
+        recorder.set_yielding(true);
+        for round in 0..rounds {
+            for _ in 0..per_round {
+                recorder.emit_event(&config_map(), &Notice::normal(Reason::Parsed, "event"));
+            }
+            tokio::time::sleep(ROUND_TRIP).await;
+            if round == 100 {
+                assert!((1..=101).contains(&server.written.load(Ordering::SeqCst)));
+            }
+        }
+
+        recorder.set_yielding(false);
+        wait_until_written(&server, rounds * per_round).await;
+        assert_eq!(dropped.get(), 0);
     }
 
     #[test]
