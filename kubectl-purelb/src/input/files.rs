@@ -199,6 +199,8 @@ fn parse_json_stream(text: &str) -> Option<Vec<BoundedValue>> {
 fn parse_yaml(text: &str) -> Result<Vec<BoundedValue>> {
     let options = serde_saphyr::options! {
         with_snippet: false,
+        // The parser would buffer comments while it looks ahead, and only a few.
+        emit_comments: false,
         budget: serde_saphyr::budget! {
             max_documents: MAX_VALUES, max_events: 2 * MAX_VALUES, max_nodes: MAX_VALUES,
             max_total_scalar_bytes: MAX_TEXT_MIB << 20, max_recorded_anchor_bytes: MAX_TEXT_MIB << 20,

@@ -353,3 +353,11 @@ async fn import_exits_with_1_if_input_is_unreadable() {
         );
     }
 }
+
+#[test]
+fn any_number_of_comments_can_follow_a_key() {
+    let comments = "  # who has which address\n".repeat(1_000);
+    let text = format!("kind: IPAddressPool\nspec:\n  addresses:\n{comments}  - 10.0.0.0/28\n");
+    let input = parse_input(&text).unwrap();
+    assert_eq!(input.documents[0].value["spec"]["addresses"][0], "10.0.0.0/28");
+}

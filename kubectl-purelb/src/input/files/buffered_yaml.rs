@@ -1,7 +1,7 @@
 //! Limits the values that the YAML parser buffers. The parser holds a whole key or merged mapping in memory before
 //! [`super::bounded_value`] can count its values, so this module counts them in a separate pass first.
 
-use serde_saphyr::granit_parser::{Event, Parser};
+use serde_saphyr::granit_parser::{Event, Options, Parser};
 
 use super::bounded_value::{MAX_BUFFERED_VALUES, MAX_VALUES, SizeLimit};
 
@@ -20,7 +20,9 @@ pub(super) fn check_buffered_values(text: &str) -> Result<(), SizeLimit> {
     // The stack of open collections. The flag says whether the parser buffers the collection.
     let mut open: Vec<(Position, bool)> = Vec::new();
     let (mut values, mut buffered) = (0, 0);
-    for (event, _) in Parser::new_from_str(text).map_while(Result::ok) {
+    let mut options = Options::default();
+    options.set_emit_comments(false);
+    for (event, _) in Parser::new_from_str_with_options(text, options).map_while(Result::ok) {
         let first_child = match event {
             Event::Scalar(..) | Event::Alias(..) => None,
             Event::SequenceStart(..) => Some(Position::Item),
