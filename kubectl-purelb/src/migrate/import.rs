@@ -162,6 +162,7 @@ fn convert_objects(
     families::resolve_session_families(&mut draft, &existing);
     node_selectors::warn_of_control_plane(&mut draft, &existing);
     groups::report_routed_in_subnets(&mut draft, &existing);
+    groups::report_routed_beside_peers(&mut draft, &existing);
     groups::report_unused_sessions(&mut draft, &existing);
     groups::report_node_ips_in_pools(&mut draft, &existing);
     groups::assign_group_names(&mut draft, &existing);

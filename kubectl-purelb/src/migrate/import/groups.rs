@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::pool::AddressRange;
@@ -250,6 +251,35 @@ pub(super) fn report_routed_in_subnets(draft: &mut ImportDraft, existing: &Exist
 
     for (origin, message) in remarks.collect::<Vec<_>>() {
         draft.add_note(origin, message);
+    }
+}
+
+/// Without the nodes' subnets, reports routed ranges that are probably on the link of a directly connected BGP peer.
+pub(super) fn report_routed_beside_peers(draft: &mut ImportDraft, existing: &ExistingObjects) {
+    let direct = draft.sessions.iter().filter(|session| session.multihop.is_none());
+    let peers = direct.filter_map(|session| session.address.as_deref()?.parse::<IpAddr>().ok());
+    let unplaced = peers.filter(|peer| !existing.subnets.iter().any(|net| net.contains(peer)));
+    let links = unplaced.filter_map(|peer| IpNet::new(peer, if peer.is_ipv4() { 24 } else { 64 }).ok());
+    let links: BTreeSet<IpNet> = links.map(|link| link.trunc()).collect();
+
+    let routed = draft.pools.iter().filter(|pool| pool.mode != PoolMode::Local);
+    let remarks = routed.filter_map(|pool| {
+        let (written, link) = pool.ranges.iter().find_map(|written| {
+            Some((
+                written,
+                links.iter().find(|link| written.range.overlaps(&(**link).into()))?,
+            ))
+        })?;
+        let message = format!(
+            "{} is in {link}, like a BGP peer. If the nodes have that subnet too, its addresses are local in \
+             Bellwether, and not advertised by BGP. Pass the nodes' subnets with --subnet",
+            written.text
+        );
+        Some((pool.origin.clone(), message))
+    });
+
+    for (origin, message) in remarks.collect::<Vec<_>>() {
+        draft.add_warning(origin, message);
     }
 }
 

@@ -243,3 +243,19 @@ fn multihop_peer_gets_remark_about_its_source_ip() {
         assert_eq!(has_remark(&import, "BGPPeer", "InternalIP"), expected, "{fields}");
     }
 }
+
+#[test]
+fn pool_beside_its_peer_gets_warning_unless_the_peer_is_remote() {
+    for (fields, expected) in [
+        ("peerAddress: 10.9.0.1", true),
+        ("peerAddress: 10.9.0.1, ebgpMultiHop: true", false),
+        ("peerAddress: 10.9.1.1", false),
+    ] {
+        let text = routed_pool("10.9.0.200-10.9.0.230", "{}") + &peer("router", &format!("peerASN: 1, {fields}"));
+        assert_eq!(
+            has_warning(&import_as_files(&text), "like a BGP peer"),
+            expected,
+            "{fields}"
+        );
+    }
+}
