@@ -20,7 +20,7 @@ use crds::source_ranges::LEGACY_ANNOTATION;
 use crds::{Parsed, ServiceKey};
 use decisions::allocation::nodes::reports::AnnouncementReports;
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ManagedFieldsEntry};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, ListParams, Patch};
 use kube::{Client, ResourceExt};
@@ -29,6 +29,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+use super::field_managers::restore_managers;
 use super::plan::{
     MeasuredOutage, MigratedServices, MigrationPlan, MigrationReport, MigrationStep, MigrationStrategy,
     ReachabilityChange, temporary_pin,
@@ -158,6 +159,7 @@ pub(crate) async fn resume_interrupted(client: &Client) -> Result<Vec<ServiceKey
         let spec = serde_json::from_str(saved_spec)
             .with_context(|| format!("the annotation {SAVED_SPEC_ANNOTATION} of Service {key}"))?;
         restore_load_balancer(client, &key, spec).await?;
+        give_up_restored_fields(client, &key, &[]).await?;
         finished.push(key);
     }
     Ok(finished)
@@ -301,9 +303,12 @@ async fn hand_over(client: &Client, step: &MigrationStep) -> Result<()> {
             for (key, annotations) in &step.services {
                 released.push((key, release_from_foreign(client, key, annotations.clone()).await?));
             }
-            for (key, spec) in released {
+            for (key, (spec, _)) in &released {
                 patch_annotations_and_status(client, key, &step.local_addresses, &json!({})).await?;
-                restore_load_balancer(client, key, spec).await?;
+                restore_load_balancer(client, key, spec.clone()).await?;
+            }
+            for (key, (_, managers)) in &released {
+                give_up_restored_fields(client, key, managers).await?;
             }
         }
         MigrationStrategy::Resume => {}
@@ -313,22 +318,41 @@ async fn hand_over(client: &Client, step: &MigrationStep) -> Result<()> {
 
 /// Removes the pin that kept a Service's addresses during its class change, if there is one.
 async fn remove_temporary_pin(client: &Client, key: &ServiceKey) -> Result<()> {
+    let removal = |service: &Service| Some(("annotations", json!(temporary_pin::removal_patch(service)?)));
+    let result = patch_metadata(client, key, removal).await;
+    result.with_context(|| format!("Service {key} has moved, but keeps its temporary annotation {ADDRESSES}"))
+}
+
+/// Leaves the plugin only the fields that it has added, and gives the others back to their managers from `before`.
+async fn give_up_restored_fields(client: &Client, key: &ServiceKey, before: &[ManagedFieldsEntry]) -> Result<()> {
+    let mut restored = LOAD_BALANCER_FIELDS.map(|field| ("/f:spec", field)).to_vec();
+    restored.extend([("/f:spec", "type"), ("/f:metadata/f:annotations", LEGACY_ANNOTATION)]);
+
+    let managers = |service: &Service| {
+        let current = service.metadata.managed_fields.clone()?;
+        Some(("managedFields", json!(restore_managers(before, current, &restored))))
+    };
+    let result = patch_metadata(client, key, managers).await;
+    result.with_context(|| format!("Service {key} has moved, but the plugin still manages its type"))
+}
+
+/// Patches the metadata field that `change` derives from the current Service, if any.
+async fn patch_metadata(
+    client: &Client,
+    key: &ServiceKey,
+    change: impl Fn(&Service) -> Option<(&'static str, Value)>,
+) -> Result<()> {
     let mut conflicts = 0;
     loop {
         let service = get_service(client, key).await?;
-        let Some(annotations) = temporary_pin::removal_patch(&service) else {
+        let Some((field, value)) = change(&service) else {
             return Ok(());
         };
 
-        let metadata = json!({"annotations": annotations, "resourceVersion": service.resource_version()});
-        let patch = Patch::Merge(json!({"metadata": metadata}));
+        let patch = Patch::Merge(json!({"metadata": {field: value, "resourceVersion": service.resource_version()}}));
         match service_api(client, key).patch(&key.name, &patch_params(), &patch).await {
             Err(kube::Error::Api(status)) if status.code == 409 && conflicts < MAX_CONFLICTS => conflicts += 1,
-            result => {
-                return result.map(drop).with_context(|| {
-                    format!("Service {key} has moved, but keeps its temporary annotation {ADDRESSES}")
-                });
-            }
+            result => return Ok(result.map(drop)?),
         }
     }
 }
@@ -377,8 +401,13 @@ fn placeholder_conditions(addresses: &BTreeSet<IpAddr>) -> Vec<Condition> {
     conditions.into_iter().filter_map(|(_, condition)| condition).collect()
 }
 
-/// Changes a Service's type, and waits until the other load balancer releases it. Returns the fields to restore.
-async fn release_from_foreign(client: &Client, key: &ServiceKey, mut annotations: AnnotationMap) -> Result<Value> {
+/// Changes a Service's type, and waits until the other load balancer releases it. Returns the fields to restore, and
+/// their managers.
+async fn release_from_foreign(
+    client: &Client,
+    key: &ServiceKey,
+    mut annotations: AnnotationMap,
+) -> Result<(Value, Vec<ManagedFieldsEntry>)> {
     let services = service_api(client, key);
     let service = get_service(client, key).await?;
 
@@ -423,7 +452,7 @@ async fn release_from_foreign(client: &Client, key: &ServiceKey, mut annotations
         }
     };
     let _ = timeout(RELEASE_TIMEOUT, status_cleared).await;
-    Ok(saved_spec)
+    Ok((saved_spec, service.metadata.managed_fields.unwrap_or_default()))
 }
 
 /// Makes a Service a load balancer again, with Bellwether's class and its saved fields.
