@@ -1,5 +1,6 @@
 //! Runs the clients during a step, and turns what they saw into alarms.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -44,6 +45,7 @@ pub(super) struct Observation {
 pub(super) struct Observer {
     clients: Clients,
     paths: Vec<Path>,
+    has_watched: Cell<bool>,
 }
 
 impl Observer {
@@ -55,6 +57,7 @@ impl Observer {
         Ok(Self {
             clients: Clients::start(cluster.lab)?,
             paths: paths.collect(),
+            has_watched: Cell::new(false),
         })
     }
 
@@ -89,6 +92,11 @@ impl Observer {
         let (connections, udp_sessions) = self.start_sessions(cluster, step, &done).await;
         let target_ips = cluster.lab.addresses(&cluster.target.ns, None)?;
         cluster.moved_twins.clear();
+        if !self.has_watched.replace(true) {
+            // The routes to our VIPs are still arriving, one node after another.
+            let routed = cluster.services.iter().filter(|service| service.pool == Pool::Routed);
+            cluster.moved_twins.extend(routed);
+        }
 
         let act = async {
             sleep(DATAGRAM_INTERVAL).await;
