@@ -304,7 +304,7 @@ smoke-labs: prepare-tools needs-rust
 	@e2e/labs --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/smoke.txt)
 
 # These labs build an earlier release, so they need its commit in the Git history.
-RELEASE_TESTS := alerts::upgrade distributions::last_release hidden_vips::last_release install::released_charts \
+RELEASE_TESTS := alerts::upgrade distributions::last_release gitops::last_release hidden_vips::last_release install::released_charts \
   routing::rack_tunnel::faults::last_release subnets::last_release upgrade::upgrade_and_rollback vlan::upgrade_and_rollback \
   vlan::marks::connections_outlive
 
@@ -452,6 +452,8 @@ bench: kubernetes ## Measure the allocator's throughput and the time of one deci
 	cargo build --quiet --locked --release --workspace --bin allocator --bin bench-allocator --bin e2e-backend --bin kubectl-purelb
 	PURELB_BIN_DIR=target/release target/release/bench-allocator --services $(or $(SERVICES),2000)
 	cargo bench --quiet --locked --package allocator --bench decisions
+	@e2e/released/build >/dev/null
+	e2e/labs --ignored --nocapture gitops::burst_rate
 
 # This benchmark runs the same musl builds as the images. A glibc build would use more memory than users see.
 bench-scale: kubernetes ## Measure processor time and memory with many Services (SERVICES=10000 NODES=3 AGGREGATION=/32; LOCAL=1)

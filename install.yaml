@@ -1576,10 +1576,9 @@ spec:
                         maxLength: 96
                         type: string
                       subnet:
-                        default: auto
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1587,11 +1586,11 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                      rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
-                      rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                      rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                     - message: "pool must not end before it starts: swap its addresses"
                       rule: >-
                         self.pool.contains('/') || self.pool.contains(':') ||
@@ -1612,7 +1611,7 @@ spec:
                     - message: >-
                         gateway must lie inside subnet, or be link-local, unless subnet is a single
                         address
-                      rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                      rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                     - message: "gateway must not lie inside pool: a Service would get its address"
                       rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     - message: v4pool takes IPv4 pools only
@@ -1644,10 +1643,9 @@ spec:
                           maxLength: 96
                           type: string
                         subnet:
-                          default: auto
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1655,11 +1653,11 @@ spec:
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                        rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
-                        rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                        rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                       - message: "pool must not end before it starts: swap its addresses"
                         rule: >-
                           self.pool.contains('/') || self.pool.contains(':') ||
@@ -1680,7 +1678,7 @@ spec:
                       - message: >-
                           gateway must lie inside subnet, or be link-local, unless subnet is a single
                           address
-                        rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                        rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                       - message: "gateway must not lie inside pool: a Service would get its address"
                         rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     maxItems: 64
@@ -1713,10 +1711,9 @@ spec:
                         maxLength: 96
                         type: string
                       subnet:
-                        default: auto
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1724,11 +1721,11 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                      rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
-                      rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                      rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                     - message: "pool must not end before it starts: swap its addresses"
                       rule: >-
                         self.pool.contains('/') || self.pool.contains(':') ||
@@ -1749,7 +1746,7 @@ spec:
                     - message: >-
                         gateway must lie inside subnet, or be link-local, unless subnet is a single
                         address
-                      rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                      rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                     - message: "gateway must not lie inside pool: a Service would get its address"
                       rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     - message: v6pool takes IPv6 pools only
@@ -1781,10 +1778,9 @@ spec:
                           maxLength: 96
                           type: string
                         subnet:
-                          default: auto
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1792,11 +1788,11 @@ spec:
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                        rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
-                        rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                        rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                       - message: "pool must not end before it starts: swap its addresses"
                         rule: >-
                           self.pool.contains('/') || self.pool.contains(':') ||
@@ -1817,7 +1813,7 @@ spec:
                       - message: >-
                           gateway must lie inside subnet, or be link-local, unless subnet is a single
                           address
-                        rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                        rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                       - message: "gateway must not lie inside pool: a Service would get its address"
                         rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     maxItems: 64
@@ -2127,8 +2123,8 @@ spec:
                         type: string
                       subnet:
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -2187,8 +2183,8 @@ spec:
                           type: string
                         subnet:
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2248,8 +2244,8 @@ spec:
                         type: string
                       subnet:
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -2308,8 +2304,8 @@ spec:
                           type: string
                         subnet:
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2349,6 +2345,30 @@ spec:
                   rule: >-
                     has(self.v4pool) || has(self.v6pool) || (has(self.v4pools) &&
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
+              reservations:
+                description: >-
+                  Addresses that only certain Services get. For its Service, a reservation acts
+                  like `purelb.io/addresses`.
+                items:
+                  description: Addresses for one Service.
+                  properties:
+                    addresses:
+                      description: Addresses from this group's pools.
+                      items:
+                        maxLength: 96
+                        type: string
+                      maxItems: 16
+                      type: array
+                    service:
+                      description: The Service, as NAMESPACE/NAME. It need not exist yet.
+                      maxLength: 256
+                      type: string
+                  required:
+                  - addresses
+                  - service
+                  type: object
+                maxItems: 4096
+                type: array
               routes:
                 description: |-
                   BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
@@ -2510,6 +2530,7 @@ spec:
                   affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
                   `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
                   routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+                  `ReservationsUnmet`: a reservation is invalid, or another Service still has its address.
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -2608,18 +2629,16 @@ spec:
     - jsonPath: .status.allocatedIPv6
       name: Allocated-V6
       type: integer
+    - jsonPath: .status.availableIPv4
+      name: Available-V4
+      type: integer
+    - jsonPath: .status.availableIPv6
+      name: Available-V6
+      type: integer
     - jsonPath: .status.addresses
       name: Addresses
       priority: 1
       type: string
-    - jsonPath: .status.availableIPv4
-      name: Available-V4
-      priority: 1
-      type: integer
-    - jsonPath: .status.availableIPv6
-      name: Available-V6
-      priority: 1
-      type: integer
     - jsonPath: .spec.namespaces
       name: Namespaces
       priority: 1
@@ -2769,10 +2788,9 @@ spec:
                         maxLength: 96
                         type: string
                       subnet:
-                        default: auto
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -2780,11 +2798,11 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                      rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
-                      rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                      rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                     - message: "pool must not end before it starts: swap its addresses"
                       rule: >-
                         self.pool.contains('/') || self.pool.contains(':') ||
@@ -2805,7 +2823,7 @@ spec:
                     - message: >-
                         gateway must lie inside subnet, or be link-local, unless subnet is a single
                         address
-                      rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                      rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                     - message: "gateway must not lie inside pool: a Service would get its address"
                       rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     - message: v4pool takes IPv4 pools only
@@ -2837,10 +2855,9 @@ spec:
                           maxLength: 96
                           type: string
                         subnet:
-                          default: auto
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2848,11 +2865,11 @@ spec:
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                        rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
-                        rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                        rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                       - message: "pool must not end before it starts: swap its addresses"
                         rule: >-
                           self.pool.contains('/') || self.pool.contains(':') ||
@@ -2873,7 +2890,7 @@ spec:
                       - message: >-
                           gateway must lie inside subnet, or be link-local, unless subnet is a single
                           address
-                        rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                        rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                       - message: "gateway must not lie inside pool: a Service would get its address"
                         rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     maxItems: 64
@@ -2906,10 +2923,9 @@ spec:
                         maxLength: 96
                         type: string
                       subnet:
-                        default: auto
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -2917,11 +2933,11 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                      rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
-                      rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                      rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                     - message: "pool must not end before it starts: swap its addresses"
                       rule: >-
                         self.pool.contains('/') || self.pool.contains(':') ||
@@ -2942,7 +2958,7 @@ spec:
                     - message: >-
                         gateway must lie inside subnet, or be link-local, unless subnet is a single
                         address
-                      rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                      rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                     - message: "gateway must not lie inside pool: a Service would get its address"
                       rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     - message: v6pool takes IPv6 pools only
@@ -2974,10 +2990,9 @@ spec:
                           maxLength: 96
                           type: string
                         subnet:
-                          default: auto
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2985,11 +3000,11 @@ spec:
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                        rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
-                        rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                        rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                       - message: "pool must not end before it starts: swap its addresses"
                         rule: >-
                           self.pool.contains('/') || self.pool.contains(':') ||
@@ -3010,7 +3025,7 @@ spec:
                       - message: >-
                           gateway must lie inside subnet, or be link-local, unless subnet is a single
                           address
-                        rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                        rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                       - message: "gateway must not lie inside pool: a Service would get its address"
                         rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     maxItems: 64
@@ -3320,8 +3335,8 @@ spec:
                         type: string
                       subnet:
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -3380,8 +3395,8 @@ spec:
                           type: string
                         subnet:
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -3441,8 +3456,8 @@ spec:
                         type: string
                       subnet:
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -3501,8 +3516,8 @@ spec:
                           type: string
                         subnet:
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -3542,6 +3557,30 @@ spec:
                   rule: >-
                     has(self.v4pool) || has(self.v6pool) || (has(self.v4pools) &&
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
+              reservations:
+                description: >-
+                  Addresses that only certain Services get. For its Service, a reservation acts
+                  like `purelb.io/addresses`.
+                items:
+                  description: Addresses for one Service.
+                  properties:
+                    addresses:
+                      description: Addresses from this group's pools.
+                      items:
+                        maxLength: 96
+                        type: string
+                      maxItems: 16
+                      type: array
+                    service:
+                      description: The Service, as NAMESPACE/NAME. It need not exist yet.
+                      maxLength: 256
+                      type: string
+                  required:
+                  - addresses
+                  - service
+                  type: object
+                maxItems: 4096
+                type: array
               routes:
                 description: |-
                   BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
@@ -3711,6 +3750,7 @@ spec:
                   affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
                   `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
                   routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+                  `ReservationsUnmet`: a reservation is invalid, or another Service still has its address.
                 items:
                   description: One aspect of the object's current state.
                   properties:

@@ -25,10 +25,10 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [list]
-  # Where the programs run, and whether the permissions for PureLB's agents remain.
+  # Where the programs run, and whether temporary permissions remain.
   - apiGroups: [rbac.authorization.k8s.io]
     resources: [clusterrolebindings]
-    resourceNames: [purelb:allocator, purelb:old-agents, old-agents]
+    resourceNames: [purelb:allocator, purelb:old-agents, old-agents, purelb:crds]
     verbs: [get]
   # The programs, which of the allocators decides, and what they said.
   - apiGroups: [""]

@@ -8,11 +8,15 @@ use std::hint::black_box;
 use std::net::IpAddr;
 
 use crds::pool::{ip_from_u128, ip_to_u128};
-use crds::{Family, ServiceGroupSpec, ServiceKey};
-use criterion::{Criterion, criterion_group, criterion_main};
+use crds::servicegroup::{MAX_RESERVATIONS, Reservation};
+use crds::{Classes, Family, ServiceGroupSpec, ServiceKey};
+use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::ledger::{AddressClaim, Ledger};
-use decisions::allocation::request::AddressRequest;
+use decisions::allocation::request::{AddressRequest, ParsedService};
+use decisions::allocation::service_request::read_service;
+use k8s_openapi::api::core::v1::Service;
+use serde_json::json;
 
 const ALLOCATED_ADDRESSES: u32 = 1_000_000;
 
@@ -29,6 +33,7 @@ fn request_for_family(family: Family) -> AddressRequest {
         may_degrade: false,
         multi_pool: None,
         re_evaluate: false,
+        is_changing_groups: false,
         claim: AddressClaim::default(),
         events: Vec::new(),
     }
@@ -82,5 +87,46 @@ fn bench_decisions(criterion: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, bench_decisions);
+/// Assigns addresses to as many Services as there are reservations, and to one Service without a reservation.
+fn bench_reservations(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("reservations");
+    for count in [200, 2_000, MAX_RESERVATIONS] {
+        let spec = "remote: {v4pool: {pool: 10.0.0.0/16, subnet: 10.0.0.0/16}}";
+        let mut spec: ServiceGroupSpec = serde_saphyr::from_str(spec).expect("a spec");
+        let entries = (0..count).map(|i| Reservation {
+            service: format!("default/s{i}"),
+            addresses: vec![format!("10.0.{}.{}", i / 100, 2 * (i % 100))],
+        });
+        spec.reservations = Some(entries.collect());
+        let services = (0..=count).map(|i| {
+            let service = json!({
+                "metadata": {"namespace": "default", "name": format!("s{i}")},
+                "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.1", "ipFamilies": ["IPv4"]},
+            });
+            serde_json::from_value(service).expect("a Service")
+        });
+        let services: Vec<Service> = services.collect();
+
+        group.throughput(Throughput::Elements(count as u64));
+        group.bench_function(count.to_string(), |bencher| {
+            bencher.iter(|| assign_all(&spec, &services))
+        });
+    }
+    group.finish();
+}
+
+fn assign_all(spec: &ServiceGroupSpec, services: &[Service]) -> Ledger {
+    let (mut ledger, classes) = (Ledger::default(), Classes::default());
+    ledger.set_groups(BTreeMap::from([("default".to_owned(), spec.parse().expect("a group"))]));
+    for service in services {
+        if let ParsedService::Request(request) = read_service(service, &classes, &ledger) {
+            let grant = decide_addresses(&ledger, &request, &[]).expect("an address");
+            ledger.hold_addresses(&request.service, &grant.addresses, &request.claim);
+        }
+    }
+    assert_eq!(ledger.usage("default", Family::V4).used, services.len() as u64);
+    ledger
+}
+
+criterion_group!(benches, bench_decisions, bench_reservations);
 criterion_main!(benches);

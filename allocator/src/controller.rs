@@ -52,12 +52,12 @@ pub use daemon::Now;
 use decisions::Uptime;
 use decisions::allocation::addresses::reserved::ServiceSpecAddresses;
 use decisions::allocation::cluster_addresses;
-use decisions::allocation::foreign_request::read_service;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::nodes::announcements::announcement_reports;
 use decisions::allocation::nodes::reports::NodeReport;
 use decisions::allocation::report::events;
 use decisions::allocation::request::ParsedService;
+use decisions::allocation::service_request::read_service;
 use decisions::allocation::service_status::ingress_ownership::startup_priority;
 use decisions::allocation::service_status::other_balancers::OtherBalancer;
 use decisions::endpoint_slice::SlimEndpointSlice;
@@ -178,6 +178,11 @@ impl Controller {
         self.ctx.timers.next_deadline()
     }
 
+    /// Whether Services are waiting for a free write slot.
+    pub fn has_queued_writes(&self) -> bool {
+        self.writer.has_queued()
+    }
+
     pub fn state(&self, now: Now) -> AllocatorState {
         let waiting = self
             .assigner
@@ -221,19 +226,19 @@ impl Controller {
 
             Input::Node(event) => {
                 self.reserved.apply_node_event(ctx, &mut self.nodes, event);
-                self.apply_reservations();
+                self.apply_reserved_addresses();
             }
             Input::ApiServerEndpoints(event) => {
                 self.reserved.apply_api_server_event(ctx, event);
-                self.apply_reservations();
+                self.apply_reserved_addresses();
             }
             Input::ServiceCidr(event) => {
                 self.reserved.apply_service_cidr_event(ctx, event);
-                self.apply_reservations();
+                self.apply_reserved_addresses();
             }
             Input::ServiceCidrsUnsupported => {
                 self.reserved.skip_service_cidrs();
-                self.apply_reservations();
+                self.apply_reserved_addresses();
             }
 
             Input::ServiceWritten(key, result) => self.finish_service_write(&key, result),
@@ -282,7 +287,7 @@ impl Controller {
             }
             TimerKey::EndRepairs(key) => self.writer.end_repairs(key),
             TimerKey::RecheckForeignHost(key) => self.recheck_foreign_host(key),
-            TimerKey::EndLBNodeWait | TimerKey::EndNamespaceWait => self.apply_reservations(),
+            TimerKey::EndLBNodeWait | TimerKey::EndNamespaceWait => self.apply_reserved_addresses(),
             TimerKey::RetryNamespaceRead(name) => self.namespaces.retry_read(ctx, name),
             TimerKey::EndGroupWait => ctx.retry_waiting(),
             TimerKey::ReconcileAll => {
@@ -624,7 +629,7 @@ impl Controller {
         }
 
         self.validate_groups();
-        self.ctx.ledger.apply_reservations();
+        self.ctx.ledger.apply_reserved_addresses();
         let keys = self.services.oldest_first(self.services.keys());
         self.adopt_all_services(&keys);
         self.track_all_out_of_range();
@@ -664,7 +669,7 @@ impl Controller {
             .filter_map(|service| ServiceRecord::read(&service).granted());
         let recorded = records.flat_map(|granted| granted.addresses).map(|(ip, _)| ip);
         self.ctx.ledger.reserved_mut().exempt_assigned_vips(&recorded.collect());
-        self.ctx.ledger.apply_reservations();
+        self.ctx.ledger.apply_reserved_addresses();
     }
 
     /// Records which addresses came from IPAM providers, if those addresses count against a limit. Reconciling a Service
@@ -732,10 +737,10 @@ impl Controller {
 
     // ---- Reserved addresses ----
 
-    fn apply_reservations(&mut self) {
+    fn apply_reserved_addresses(&mut self) {
         if !self.ctx.is_synced() {
             self.try_finish_initial_sync();
-        } else if self.ctx.ledger.apply_reservations() {
+        } else if self.ctx.ledger.apply_reserved_addresses() {
             self.reconcile_holders_of_reserved();
         }
     }
@@ -758,7 +763,7 @@ impl Controller {
         if let Some(deadline) = self.ctx.ledger.reserved_mut().expire_removed(self.ctx.now.uptime) {
             self.ctx.timers.set(TimerKey::ExpireNodeAddresses, deadline);
         }
-        self.apply_reservations();
+        self.apply_reserved_addresses();
     }
 
     /// Call this when the reserved addresses change. Any Service whose VIP is now reserved gets a new one.

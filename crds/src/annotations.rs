@@ -18,7 +18,7 @@ pub const ANNOUNCING_IPV4: &str = "purelb.io/announcing-IPv4";
 /// Who announces the IPv6 addresses: `NODE,INTERFACE`, or space-separated `NODE,INTERFACE,IP` entries. Written by the
 /// allocator.
 pub const ANNOUNCING_IPV6: &str = "purelb.io/announcing-IPv6";
-/// Comma-separated ServiceGroups to allocate from. The Service gets one address from each.
+/// Comma-separated ServiceGroups to allocate from. The Service gets one address from each. An edit moves it.
 pub const SERVICE_GROUP: &str = "purelb.io/service-group";
 /// Comma-separated static IPs to assign to the Service.
 pub const ADDRESSES: &str = "purelb.io/addresses";
@@ -32,7 +32,7 @@ pub const ALLOW_LOCAL: &str = "purelb.io/allow-local";
 /// `true` requests one address from each of the group's ranges. Any other value requests a single address. Overrides
 /// the group's `multiPool`.
 pub const MULTI_POOL: &str = "purelb.io/multi-pool";
-/// `true` makes the allocator re-evaluate the Service's addresses, for example after its group has changed. The
+/// `true` makes the allocator re-evaluate the Service's addresses, for example after a range has changed. The
 /// allocator removes the annotation when it is done, so set it once, with kubectl.
 pub const RE_EVALUATE: &str = "purelb.io/re-evaluate";
 /// `true` if the ServiceGroup has `skipIPv6DAD`. For information only. Written by the allocator.

@@ -241,16 +241,21 @@ const NO_GATEWAY_RULE: (&str, &str) = ("!has(self.gateway)", "gateway is for loc
 /// Adapts a pool's schema for a local or a remote group. A local pool may omit `subnet` and may set `gateway`. A remote
 /// pool requires `subnet` and must not set `gateway`.
 fn adjust_pool_rules(pool: &mut JSONSchemaProps, is_local: bool) {
+    // Terraform keeps a pool that was removed from its manifest if the API server has filled in one of its fields.
+    remove_defaults(pool);
+
     let rules = pool.x_kubernetes_validations.get_or_insert_default();
     if is_local {
         for rule in rules.iter_mut().filter(|rule| rule.rule == "isCIDR(self.subnet)") {
             rule.rule = format!("self.subnet == '{AUTO}' || {}", rule.rule);
         }
         rules.extend(validation_rules(GATEWAY_RULES));
+        for rule in rules.iter_mut().filter(|rule| rule.rule.contains("self.subnet")) {
+            rule.rule = format!("!has(self.subnet) || {}", rule.rule);
+        }
     } else {
         rules.extend(validation_rules(&[NO_GATEWAY_RULE]));
         pool.required.get_or_insert_default().push("subnet".into());
-        remove_defaults(pool);
     }
 }
 

@@ -14,7 +14,7 @@
 //! - [`NODE_SELECTOR`] is present if an address comes from a group with a `nodeSelector`. Example message:
 //!   `{"default":{"matchLabels":{"edge":"true"}}}`
 //! - [`crate::restrictions`] describes the copy of the groups' other restrictions.
-//! - [`FOREIGN_REQUEST`] has digests of MetalLB's and Cilium's annotations. Agents don't use it. Example message:
+//! - [`FOREIGN_REQUEST`] has digests of the settings whose edits move a Service. Agents don't use it. Example message:
 //!   `{"addresses":"5d1c0e6b7a94f238"}`
 //! - [`WAS_ANNOUNCED`] says whether a Service has ever worked, if the other conditions don't show that. Agents don't
 //!   use it.
@@ -52,8 +52,8 @@ pub const ANNOUNCED: &str = "purelb.io/Announced";
 pub const OWNERS: &str = "purelb.io/Owners";
 /// Condition type that records which nodes may announce a Service's addresses. See [`NodeSelectors`].
 pub const NODE_SELECTOR: &str = "purelb.io/NodeSelector";
-/// Condition type that records the values of a Service's MetalLB and Cilium annotations, so that the allocator can tell
-/// an edit from a stale value.
+/// Condition type that records a Service's group annotation, its `externalIPs` and its MetalLB and Cilium annotations,
+/// so that the allocator can tell an edit from a stale value.
 pub const FOREIGN_REQUEST: &str = "purelb.io/ForeignRequest";
 /// Condition type that records whether a Service has had a working VIP, so that an outage is still recognised after
 /// the allocator restarts.
@@ -315,6 +315,15 @@ pub struct RequestRecord {
     /// Whether the foreign sharing key has taken effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sharing: bool,
+    /// Whether the fields above are unknown, because the installation ignores other load balancers' annotations.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignored: bool,
+    /// The digest of the last settled `purelb.io/service-group`. Empty if there is none, and absent up to 0.13.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub groups: Option<String>,
+    /// The digest of the last settled `spec.externalIPs`. Known only if `groups` is present.
+    #[serde(rename = "externalIPs", skip_serializing_if = "String::is_empty")]
+    pub external_ips: String,
 }
 
 /// The 32-bit FNV-1a hash of a condition's message.

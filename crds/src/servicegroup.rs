@@ -43,9 +43,9 @@ use crate::selector::{self, SelectorError};
     printcolumn = r#"{"name":"IPAM","type":"string","jsonPath":".status.ipam"}"#,
     printcolumn = r#"{"name":"Allocated-V4","type":"integer","jsonPath":".status.allocatedIPv4"}"#,
     printcolumn = r#"{"name":"Allocated-V6","type":"integer","jsonPath":".status.allocatedIPv6"}"#,
+    printcolumn = r#"{"name":"Available-V4","type":"integer","jsonPath":".status.availableIPv4"}"#,
+    printcolumn = r#"{"name":"Available-V6","type":"integer","jsonPath":".status.availableIPv6"}"#,
     printcolumn = r#"{"name":"Addresses","type":"string","jsonPath":".status.addresses","priority":1}"#,
-    printcolumn = r#"{"name":"Available-V4","type":"integer","jsonPath":".status.availableIPv4","priority":1}"#,
-    printcolumn = r#"{"name":"Available-V6","type":"integer","jsonPath":".status.availableIPv6","priority":1}"#,
     printcolumn = r#"{"name":"Namespaces","type":"string","jsonPath":".spec.namespaces","priority":1}"#,
     printcolumn = r#"{"name":"Enforced","type":"boolean","jsonPath":".spec.enforceNamespaces","priority":1}"#,
     printcolumn = r#"{"name":"Bound","type":"string","jsonPath":".status.boundNamespaces","priority":1}"#,
@@ -67,6 +67,9 @@ pub struct ServiceGroupSpec {
     pub external: Option<ExternalPool>,
     /// Addresses assigned by NetBox (purelb.io/v1).
     pub netbox: Option<NetboxPool>,
+    /// Addresses that only certain Services get. For its Service, a reservation acts like `purelb.io/addresses`.
+    #[schemars(length(max = MAX_RESERVATIONS))]
+    pub reservations: Option<Vec<Reservation>>,
     /// Namespaces whose Services use this group by default.
     #[schemars(
         length(max = 1024),
@@ -121,6 +124,21 @@ pub struct ServiceGroupSpec {
     /// Whether a local (layer 2) VIP moves to a higher-ranked node as soon as one is available. With false, a VIP stays
     /// on its node while that node is healthy and eligible. Default: true.
     pub preempt: Option<bool>,
+}
+
+/// Maximum number of entries in `reservations`.
+pub const MAX_RESERVATIONS: usize = 4096;
+
+// The schema doesn't check the formats, because the API server would reject the whole group for one bad entry.
+/// Addresses for one Service.
+#[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reservation {
+    /// The Service, as NAMESPACE/NAME. It need not exist yet.
+    #[schemars(length(max = 256))]
+    pub service: String,
+    /// Addresses from this group's pools.
+    #[schemars(length(max = crate::limits::STATIC_IPS.max), inner(length(max = 96)))]
+    pub addresses: Vec<String>,
 }
 
 /// Maximum number of entries in `preferredNodes`.
@@ -259,8 +277,8 @@ pub struct AddressPool {
     /// nodes' IPv6 prefix.
     #[schemars(length(max = 96))]
     pub pool: String,
-    /// The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-    /// detect it from the nodes' interface.
+    /// The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+    /// `auto`, it is detected from the nodes' interface.
     #[serde(default = "auto")]
     #[schemars(length(max = 49))]
     pub subnet: String,
@@ -376,6 +394,7 @@ pub struct ServiceGroupStatus {
     /// affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
     /// `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
     /// routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+    /// `ReservationsUnmet`: a reservation is invalid, or another Service still has its address.
     #[serde(default)]
     #[schemars(schema_with = "crate::schema::conditions")]
     pub conditions: Option<Vec<Condition>>,
@@ -492,6 +511,8 @@ pub struct Group {
     /// The pools that specify only an IPv6 host part. [`Group::resolve`] adds them to `source` once the nodes' prefix
     /// is known.
     pub following: PrefixPools,
+    /// The reservations as written. A bad entry doesn't make the group invalid.
+    pub reservations: Vec<Reservation>,
 }
 
 /// Which nodes may announce a group's VIPs (`nodeSelector`), and which are preferred (`preferredNodes`).
@@ -647,6 +668,7 @@ impl ServiceGroupSpec {
             },
             namespace_limit: self.max_addresses_per_namespace,
             routes: self.routes.clone(),
+            reservations: self.reservations.clone().unwrap_or_default(),
             opens_node_ports: self.open_node_ports.unwrap_or(false),
             preempts: self.preempt.unwrap_or(true),
             is_disabled: self.disabled.unwrap_or(false),
@@ -789,6 +811,7 @@ impl Group {
             nodes: NodeRules::default(),
             interface: None,
             following: PrefixPools::default(),
+            reservations: Vec::new(),
         }
     }
 

@@ -50,6 +50,7 @@ pub(crate) fn request(name: &str, group: &str, families: &[Family]) -> AddressRe
         may_degrade: false,
         multi_pool: None,
         re_evaluate: false,
+        is_changing_groups: false,
         claim: claim("", 80),
         events: Vec::new(),
     }

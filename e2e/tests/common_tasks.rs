@@ -102,10 +102,8 @@ fn pool_replacement_keeps_open_connections() -> Result<()> {
         check_all_alive(&mut old_flows, "both addresses")?;
 
         annotate_service(&lab, "static", "purelb.io/addresses=10.31.201.7").await?;
-        lab.kubectl(
-            "annotate service single shared partner purelb.io/service-group- purelb.io/re-evaluate=true".split(' '),
-        )
-        .await?;
+        lab.kubectl("annotate service single shared partner --overwrite purelb.io/service-group=new".split(' '))
+            .await?;
         for (name, old, new) in MOVES {
             wait_for_address(&lab, name, |ip| ip == new).await?;
             lab.wait_for_holders(old, Some("eth0"), &[], WAIT_TIMEOUT).await?;
@@ -124,19 +122,16 @@ async fn open_flows<'a>(lab: &Lab, vips: [&'a str; 4]) -> Result<Vec<(&'a str, O
     Ok(flows)
 }
 
-/// A changed address moves a Service at once. A changed group moves it after a new decision is requested.
+/// A changed address or group moves a Service at once.
 async fn check_address_change(lab: &Lab) -> Result<()> {
     annotate_service(lab, "web", "purelb.io/addresses=10.31.200.8").await?;
     wait_for_address(lab, "web", |ip| ip == "10.31.200.8").await?;
     wait_for_http(lab, "client", "10.31.200.8", WAIT_TIMEOUT).await?;
 
-    let before = wait_for_address(lab, "anyone", |ip| ip.starts_with("10.31.")).await?;
+    wait_for_address(lab, "anyone", |ip| ip.starts_with("10.31.")).await?;
     annotate_service(lab, "anyone", "purelb.io/service-group=routed").await?;
-    // The allocator has processed a later change, so it has processed the one above too.
     annotate_service(lab, "web", "purelb.io/addresses=10.31.200.7").await?;
     wait_for_address(lab, "web", |ip| ip == "10.31.200.7").await?;
-    wait_for_address(lab, "anyone", |ip| ip == before).await?;
-    annotate_service(lab, "anyone", "purelb.io/re-evaluate=true").await?;
     wait_for_address(lab, "anyone", |ip| ip.starts_with("10.200.0.")).await?;
     Ok(())
 }

@@ -104,21 +104,14 @@ async fn check_static_ip(lab: &Lab, dns: &ExternalDns) -> Result<()> {
     dns.wait_for_record("db.example.com", "10.31.200.213").await
 }
 
-/// A Gateway's `spec.addresses` gets a warning, and the warning's advice works.
+/// A Gateway gets the address in its `spec.addresses`, and follows an edit.
 async fn check_spec_addresses(lab: &Lab) -> Result<()> {
-    let addresses = json!({"addresses": [{"value": "10.31.200.220"}]});
-    lab.apply(&gateway("fixed", addresses)).await?;
-    let warnings = "get events --field-selector=type=Warning,involvedObject.name=fixed";
-    let advice = ["spec.externalIPs has 10.31.200.220", "purelb.io/addresses"];
-    KubectlQuery::new(lab, warnings)
-        .wait_for_texts(&advice, VERY_LONG_TIMEOUT)
-        .await?;
-
-    let annotated = json!({"infrastructure": {"annotations": {"purelb.io/addresses": "10.31.200.220"}}});
-    lab.apply(&gateway("fixed", annotated)).await?;
-    let services = ServiceClient::new(lab, "default", VERY_LONG_TIMEOUT);
-    services.wait_for_ingress("fixed", &["10.31.200.220"]).await?;
-    wait_for_gateway(lab, "fixed", "10.31.200.220").await
+    for address in ["10.31.200.220", "10.31.200.221"] {
+        lab.apply(&gateway("fixed", json!({"addresses": [{"value": address}]})))
+            .await?;
+        wait_for_gateway(lab, "fixed", address).await?;
+    }
+    Ok(())
 }
 
 async fn check_pool_by_label(lab: &Lab) -> Result<()> {
@@ -165,7 +158,6 @@ fn teams_use_gateways_in_their_own_namespaces() -> Result<()> {
         let dns = ExternalDns::start(&lab)?;
 
         check_static_ip(&lab, &dns).await?;
-        check_spec_addresses(&lab).await?;
         check_pool_by_label(&lab).await?;
         check_pools_and_limits(&lab).await?;
         check_recreated_gateways(&lab).await?;
@@ -201,6 +193,7 @@ fn plugin_names_the_mode_if_services_are_in_the_controllers_namespace() -> Resul
         })
         .await?;
 
-        check_pool_by_label(&lab).await
+        check_pool_by_label(&lab).await?;
+        check_spec_addresses(&lab).await
     })
 }

@@ -34,6 +34,7 @@ mod failover;
 mod fixtures;
 mod floating_ips;
 mod gateways;
+mod gitops;
 mod graceful_moves;
 mod harness;
 mod healthy_nodes;

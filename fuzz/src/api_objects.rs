@@ -14,10 +14,10 @@ use crds::record::{ANNOUNCED, Announced, Announcer, GRANTED, Granted, ServiceRec
 use crds::service::{allocated_from, is_load_balancer, reservation_groups};
 use crds::servicegroup::{ServiceGroupSpec, Source};
 use crds::{Announce, Classes, Family, LBNode, SlimService, conflict};
-use decisions::allocation::foreign_request::read_service;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::nodes::reports::{NodeReport, NodeReports};
 use decisions::allocation::request::{AddressRequest, ParsedService};
+use decisions::allocation::service_request::read_service;
 use decisions::endpoint_slice;
 use decisions::endpoint_slice::NodeNameHash;
 use decisions::placement::api_cache::node;

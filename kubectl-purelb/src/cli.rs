@@ -193,7 +193,11 @@ pub enum ShowCommand {
     /// Print commands that pin the current VIPs as static IPs
     ///
     /// A rebuilt cluster then assigns them again.
-    Pin,
+    Pin {
+        /// Print the ServiceGroups with a reservation for each Service instead, ready to commit
+        #[arg(long)]
+        reservations: bool,
+    },
     /// Show BGP sessions, and routes that are not advertised
     Bgp {
         /// Only nodes whose name begins with this prefix

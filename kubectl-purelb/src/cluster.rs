@@ -1,6 +1,7 @@
 //! Reads a [`snapshot`] of the cluster from the API server, the allocator and the agents.
 
 pub(crate) mod api_client;
+mod chart_hooks;
 pub mod clock_offsets;
 pub mod declared_ports;
 pub mod foreign_balancers;

@@ -259,7 +259,7 @@ const fn read_options_for(command: &ShowCommand) -> SnapshotOptions {
         ),
         network_policies: matches!(command, ShowCommand::Check { .. } | ShowCommand::Explain { .. }),
         purelb_additions: matches!(command, ShowCommand::Check { pre: true, .. }),
-        old_agent_bindings: matches!(command, ShowCommand::Check { pre: false, .. }),
+        leftovers: matches!(command, ShowCommand::Check { pre: false, .. }),
         program_states: matches!(
             command,
             ShowCommand::Events { .. } | ShowCommand::Explain { .. } | ShowCommand::Nodes { .. } | ShowCommand::Vips(_)
@@ -336,7 +336,14 @@ fn render_show_command(
             let history = history::list_history(&view, what.as_deref(), namespace, since.map(to_seconds));
             (render_report(global, &history)?, true)
         }
-        ShowCommand::Pin => {
+        ShowCommand::Pin { reservations: true } => {
+            let groups = pin::list_reservations(&view, (!global.all_namespaces).then_some(namespace));
+            if !std::io::stdout().is_terminal() {
+                groups.remarks.iter().for_each(print_stderr);
+            }
+            (render_report(global, &groups)?, true)
+        }
+        ShowCommand::Pin { reservations: false } => {
             let namespace = (!global.all_namespaces).then_some(namespace);
             let pins = pin::list_pins(&view, namespace);
             // The script contains the remarks as comments, but nobody sees those if it is piped to a shell. So print

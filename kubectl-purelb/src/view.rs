@@ -351,7 +351,7 @@ fn build_ledger(cluster: &ClusterSnapshot, groups: &BTreeMap<GroupKey, GroupVali
         }
     }
 
-    ledger.apply_reservations();
+    ledger.apply_reserved_addresses();
     ledger
 }
 

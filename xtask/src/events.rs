@@ -113,7 +113,7 @@ const SERVICE_EVENTS: EventSection = EventSection {
             Reason::AddressKept,
             EventSource::Allocator,
             "The addresses [do not match a setting](allocation-reference.md#changed-services) of the Service, such as \
-             a changed group. The message gives the next step.",
+             a misspelt group. The message gives the next step.",
         ),
         warning_entry(
             Reason::ReleaseFailed,
@@ -135,6 +135,11 @@ const SERVICE_EVENTS: EventSection = EventSection {
             Reason::ConfigurationWarning,
             EventSource::Allocator,
             "Several groups list the namespace, and none is its default. The address came from the `default` group.",
+        ),
+        warning_entry(
+            Reason::ConfigurationWarning,
+            EventSource::Allocator,
+            "On a ServiceGroup: a reservation is invalid, or another Service has its address.",
         ),
         warning_entry(
             Reason::AnnotationIgnored,

@@ -9,7 +9,6 @@ use crds::record::ServiceRecord;
 use crds::service::{ingress, is_load_balancer, non_vip_ingress};
 use crds::servicegroup::Group;
 use decisions::allocation::decide::{AddressGrant, keep_addresses};
-use decisions::allocation::foreign_request::read_claim;
 use decisions::allocation::ledger::{AddressClaim, HolderConflict};
 use decisions::allocation::nodes::reports::NodeReports;
 use decisions::allocation::refusal::Refusal;
@@ -18,6 +17,7 @@ use decisions::allocation::report::patch::{PatchContext, cleanup_patch, status_p
 use decisions::allocation::report::unapplied::UnappliedSettings;
 use decisions::allocation::request::last_addresses::former_addresses;
 use decisions::allocation::request::{self, AddressRequest, ParsedService};
+use decisions::allocation::service_request::read_claim;
 use decisions::allocation::service_status::condition::AllocatedCondition;
 use decisions::allocation::service_status::ingress_ownership::IngressOwnership;
 use serde_json::Value;

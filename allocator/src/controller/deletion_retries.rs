@@ -104,6 +104,7 @@ mod tests {
             used: 1,
             holders: RedactedServices::visible_to(&key, [&key]).into(),
             excluded: 0,
+            reservations: 0,
             foreign_hosts: [].into(),
             lacks_consent: false,
         };

@@ -13,7 +13,7 @@ use decisions::allocation::groups::validation::{GroupKey, GroupValidity, conflic
 use decisions::allocation::report::debouncer::AbsenceDebouncer;
 use decisions::allocation::report::group_status::{
     EXCLUDED_CONDITION, GroupWarnings, NO_NODE_SELECTED, NO_ROUTING_DAEMON, OUT_OF_RANGE_CONDITION, REMOTE_IN_SUBNET,
-    build_status, no_subnet_warning,
+    RESERVATIONS_UNMET, build_status, no_subnet_warning,
 };
 use decisions::allocation::report::out_of_range::OutOfRangeTracker;
 use decisions::allocation::report::readiness::not_ready_reason;
@@ -191,6 +191,9 @@ impl GroupStatusWriter {
     ) {
         if let Some(message) = changed_message(previous, status, EXCLUDED_CONDITION) {
             ctx.emit_event(object, Notice::normal(Reason::AddressesLeftOut, message));
+        }
+        if let Some(message) = changed_message(previous, status, RESERVATIONS_UNMET) {
+            ctx.emit_event(object, Notice::warning(Reason::ConfigurationWarning, message));
         }
         if let Some(message) = changed_message(previous, status, REMOTE_IN_SUBNET) {
             ctx.emit_event(object, Notice::warning(Reason::RemoteInSubnet, message));

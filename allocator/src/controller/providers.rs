@@ -24,10 +24,10 @@ use crds::service::{IPAM_FINALIZER_PREFIX, has_forged_finalizers, ingress, reser
 use crds::servicegroup::{Group, Source};
 use decisions::allocation::addresses::ipam_query::AvoidedAddresses;
 use decisions::allocation::decide::offered;
-use decisions::allocation::foreign_request::read_claim;
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::report::events as notices;
 use decisions::allocation::request::AddressRequest;
+use decisions::allocation::service_request::read_claim;
 use serde_json::{Value, json};
 
 use self::allocation_accounts::{AllocationAccountAction, adopt_into_accounts, has_finalizer, next_account_action};

@@ -8,11 +8,11 @@ use crds::class;
 use crds::event::Notice;
 use crds::service::{is_load_balancer, reservation_groups};
 use decisions::allocation::decide::{AddressGrant, decide_addresses};
-use decisions::allocation::foreign_request::read_service;
 use decisions::allocation::ledger::HolderConflict;
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::report::events;
 use decisions::allocation::request::{AddressRequest, ParsedService, named_groups};
+use decisions::allocation::service_request::read_service;
 use k8s_openapi::api::core::v1::Service;
 
 use super::context::Context;

@@ -16,9 +16,9 @@ use crds::record::{self, ServiceRecord};
 use crds::service::{has_foreign_class, ingress, is_load_balancer};
 use crds::{Classes, Family, ServiceKey, class, conflict};
 use decisions::allocation::decide::decide_addresses;
-use decisions::allocation::foreign_request;
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::request::{AddressRequest, ParsedService};
+use decisions::allocation::service_request;
 use decisions::allocation::service_status::condition;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
@@ -54,6 +54,16 @@ enum ClusterAction {
         index: u8,
         is_pool: bool,
         value: Option<u8>,
+    },
+    /// Only `purelb.io/service-group` changes. Without a value, it is removed.
+    EditGroup {
+        index: u8,
+        name: Option<u8>,
+    },
+    /// A group's reservations are replaced. Each has a Service's index, and an address's position in the group.
+    Reserve {
+        name: u8,
+        entries: Vec<(u8, u8)>,
     },
     /// The Service is replaced by its manifest, which lacks the allocator's annotations.
     ReplaceManifest {
@@ -159,6 +169,10 @@ fn arbitrary_actions() -> impl Strategy<Value = Vec<(ClusterAction, WatchDeliver
         1 => (0..8u8).prop_map(|index| ClusterAction::ReEvaluate { index }),
         3 => (0..8u8, prop::bool::weighted(0.3), prop::option::weighted(0.8, 0..6u8))
             .prop_map(|(index, is_pool, value)| ClusterAction::EditForeignRequest { index, is_pool, value }),
+        3 => (0..8u8, prop::option::weighted(0.8, 0..3u8))
+            .prop_map(|(index, name)| ClusterAction::EditGroup { index, name }),
+        3 => (0..3u8, prop::collection::vec((0..8u8, 0..6u8), 0..4))
+            .prop_map(|(name, entries)| ClusterAction::Reserve { name, entries }),
         1 => Just(ClusterAction::Upgrade),
         1 => (0..8u8).prop_map(|index| ClusterAction::ReplaceManifest { index }),
         1 => (0..8u8).prop_map(|index| ClusterAction::ForgeAnnotations { index }),
@@ -249,7 +263,7 @@ impl ClusterSimulation {
     }
 
     fn read_service(&self, service: &Service) -> ParsedService {
-        foreign_request::read_service(service, &Classes::default(), self.cluster.controller.ledger())
+        service_request::read_service(service, &Classes::default(), self.cluster.controller.ledger())
     }
 
     fn put_service(&mut self, key: &ServiceKey, spec: &ServiceParams) {
@@ -309,6 +323,35 @@ impl ClusterSimulation {
             self.cluster
                 .patch_service(key, &json!({"metadata": {"annotations": annotations}}));
         }
+    }
+
+    fn edit_group(&mut self, key: &ServiceKey, name: Option<u8>) {
+        let annotations = json!({"purelb.io/service-group": name.map(|name| GROUP_NAMES[usize::from(name)])});
+        if self.services().contains_key(key) {
+            self.cluster
+                .patch_service(key, &json!({"metadata": {"annotations": annotations}}));
+        }
+    }
+
+    /// A position beyond the group's addresses makes a bad entry.
+    fn reserve(&mut self, name: &str, entries: &[(u8, u8)]) {
+        let Some(group) = self.cluster.groups.get(&("purelb".into(), name.into())) else {
+            return;
+        };
+        let addresses =
+            [Family::V4, Family::V6].map(|family| self.group_ranges(name, family).unwrap_or_default().concat());
+        let addresses = addresses.concat();
+        let entries = entries.iter().map(|(index, position)| {
+            let ip = addresses
+                .get(usize::from(*position))
+                .copied()
+                .unwrap_or(ipv4_address(*position));
+            json!({"service": numbered_key(*index).to_string(), "addresses": [ip]})
+        });
+
+        let mut spec = json!(group.spec);
+        spec["reservations"] = entries.collect();
+        self.cluster.put_group(name, &spec);
     }
 
     fn upgrade(&mut self) {
@@ -422,10 +465,15 @@ impl ClusterSimulation {
                 .flat_map(|granted| granted.addresses);
             let addresses: BTreeSet<IpAddr> = granted.map(|(ip, _)| ip).chain(ingress(service)).collect();
             for ip in addresses {
-                model.entry(ip).or_default().push(ExpectedHolder::new(key, service));
+                model.entry(ip).or_default().push(self.expected_holder(key, service));
             }
         }
         model
+    }
+
+    fn expected_holder(&self, key: &ServiceKey, service: &Service) -> ExpectedHolder {
+        let is_listed = self.reservations().iter().any(|(listed, _)| listed == key);
+        ExpectedHolder::new(key, service, is_listed)
     }
 
     /// Whether the Service's condition says that its request is not fully met.
@@ -481,6 +529,37 @@ impl ClusterSimulation {
         None
     }
 
+    /// The valid reservations, in order. Only a Service's first entry in each group counts.
+    fn reservations(&self) -> Vec<(ServiceKey, IpAddr)> {
+        let mut all = Vec::new();
+        for ((_, name), group) in &self.cluster.groups {
+            let mut listed = BTreeSet::new();
+            for entry in group.spec.reservations.iter().flatten() {
+                let ip: IpAddr = entry.addresses[0].parse().unwrap();
+                let is_inside = self
+                    .group_ranges(name, Family::of(ip))
+                    .unwrap_or_default()
+                    .concat()
+                    .contains(&ip);
+                if is_inside && listed.insert(&entry.service) {
+                    all.push((ServiceKey::new("default", &entry.service["default/".len()..]), ip));
+                }
+            }
+        }
+        all
+    }
+
+    fn is_free(&self, model: &BTreeMap<IpAddr, Vec<ExpectedHolder>>, ip: IpAddr) -> bool {
+        !model.contains_key(&ip) && self.reservation_owner(ip).is_none()
+    }
+
+    fn reservation_owner(&self, ip: IpAddr) -> Option<ServiceKey> {
+        self.reservations()
+            .into_iter()
+            .find(|(_, reserved)| *reserved == ip)
+            .map(|(key, _)| key)
+    }
+
     /// Whether another Service pins this address or waits to get it back.
     fn is_wanted_by_other(&self, ip: IpAddr, key: &ServiceKey) -> bool {
         self.services().iter().any(|(other, service)| {
@@ -494,7 +573,7 @@ impl ClusterSimulation {
     /// Checks that each new address is exclusive or validly shared, and comes from the right range.
     fn check_grant(&self, service: &Service, request: &AddressRequest, after: &Service) -> Result<(), TestCaseError> {
         let model = self.holders_by_address();
-        let holder = ExpectedHolder::new(&request.service, service);
+        let holder = self.expected_holder(&request.service, service);
         let recorded = ServiceRecord::read(service)
             .granted()
             .into_iter()
@@ -513,6 +592,11 @@ impl ClusterSimulation {
                     holder.may_share(other) && !has_foreign_class(&self.services()[&other.key]),
                     "{ip} given to {holder:?}, but it is on {other:?}"
                 );
+            }
+
+            if let Some(owner) = self.reservation_owner(ip).filter(|owner| *owner != holder.key) {
+                let has_it = self.cluster.controller.ledger().addresses_of(&owner).contains(&ip);
+                prop_assert!(has_it, "{ip} given to {holder:?}, but it is reserved for {owner}");
             }
 
             if request.pinned.contains(&ip) {
@@ -589,7 +673,9 @@ impl ClusterSimulation {
         let is_skipped = |other: &IpAddr| {
             let is_avoided = is_from_top && [ipv4_address(0), ipv6_address(0)].contains(other);
             let is_resting = self.resting.iter().any(|(resting, _)| resting == other);
-            *other != ip && (is_avoided || is_resting || self.is_wanted_by_other(*other, &request.service))
+            let is_reserved = self.reservation_owner(*other).is_some();
+            *other != ip
+                && (is_avoided || is_resting || is_reserved || self.is_wanted_by_other(*other, &request.service))
         };
         let is_available = |ip: &IpAddr| !model.contains_key(ip) && !is_skipped(ip);
 
@@ -608,9 +694,10 @@ impl ClusterSimulation {
             );
         } else if pools.balance_pools == Some(true) {
             let used = |range: &&Vec<IpAddr>| range.iter().filter(|ip| model.contains_key(ip)).count();
+            let free = |range: &&Vec<IpAddr>| range.iter().filter(|ip| self.is_free(&model, **ip)).count();
             let candidates = ranges.iter().filter(|range| range.iter().any(is_available));
             let emptiest = if is_from_top {
-                candidates.max_by_key(|range| range.len() - used(range))
+                candidates.max_by_key(free)
             } else {
                 candidates.min_by_key(used)
             };
@@ -637,7 +724,7 @@ impl ClusterSimulation {
         match refusal.cause() {
             Refusal::Exhausted { group, family, .. } => {
                 let ranges = self.group_ranges(group, *family).unwrap_or_default();
-                let free = ranges.iter().flatten().find(|ip| !model.contains_key(ip));
+                let free = ranges.iter().flatten().find(|ip| self.is_free(&model, **ip));
                 prop_assert_eq!(free, None, "{} is not exhausted", group);
             }
             Refusal::NoFamily { group, family, .. } => {
@@ -707,7 +794,7 @@ impl ClusterSimulation {
                 let usage = ledger.usage(name, family);
                 prop_assert_eq!(
                     (usage.used, usage.free),
-                    (used, addresses.count() as u64 - used),
+                    (used, addresses.filter(|ip| self.is_free(&model, **ip)).count() as u64),
                     "{} {}",
                     name,
                     family
@@ -825,6 +912,43 @@ impl ClusterSimulation {
         refusal.map_or(Ok(()), |refusal| self.check_refusal(&request, &refusal))
     }
 
+    /// Checks that a Service whose group was just changed is in that group, or else keeps its addresses and says why.
+    fn check_group_edit(&self, before: &Service, after: &Service) -> Result<(), TestCaseError> {
+        let group_of = |service| crds::service::annotation(service, "purelb.io/service-group");
+        let ParsedService::Request(request) = self.read_service(after) else {
+            return Ok(());
+        };
+        let is_plain = request.pinned.is_empty() && request.claim.sharing.is_none() && !Self::is_waiting(before);
+        let was_settled = condition::allocated_condition(before).is_some_and(|it| !it.message.contains("stays"));
+        let Some(group) = group_of(after).filter(|_| is_plain && was_settled && group_of(before).is_some()) else {
+            return Ok(());
+        };
+
+        let is_inside = |ip: &IpAddr| {
+            self.group_ranges(group, Family::of(*ip))
+                .unwrap_or_default()
+                .concat()
+                .contains(ip)
+        };
+        let granted = ServiceRecord::read(after)
+            .granted()
+            .map(|it| it.addresses_from(group))
+            .unwrap_or_default();
+        for ip in ingress(after)
+            .into_iter()
+            .filter(|ip| !is_inside(ip) && !granted.contains(ip))
+        {
+            prop_assert!(ingress(before).contains(&ip), "{ip} is new, but not in {group}");
+            let is_usable = self.cluster.controller.ledger().group(group).is_some() && request.multi_pool.is_none();
+            prop_assert!(
+                Self::is_waiting(after) || !is_usable,
+                "{ip} stays outside {group} for no reason"
+            );
+        }
+        prop_assert!(!ingress(after).is_empty());
+        Ok(())
+    }
+
     /// Checks that a relist has no effects in a settled cluster. Only a Service with two reasons to wait may switch to
     /// the other, once.
     fn check_idle_after_relist(&mut self) -> Result<(), TestCaseError> {
@@ -895,6 +1019,10 @@ impl ClusterSimulation {
             ClusterAction::EditForeignRequest { index, is_pool, value } => {
                 self.edit_foreign_request(&numbered_key(*index), *is_pool, *value);
             }
+            ClusterAction::EditGroup { index, name } => {
+                self.edit_group(&numbered_key(*index), *name);
+            }
+            ClusterAction::Reserve { name, entries } => self.reserve(GROUP_NAMES[usize::from(*name)], entries),
             ClusterAction::Upgrade => self.upgrade(),
             ClusterAction::ReplaceManifest { index } => {
                 self.cluster.edit_service(&numbered_key(*index), |service| {
@@ -974,6 +1102,15 @@ impl ClusterSimulation {
             prop_assert_eq!(ingress(before), ingress(after));
         }
 
+        if let ClusterAction::EditGroup { index, .. } = action
+            && let key = numbered_key(*index)
+            && let (Some(old), Some(new)) = (before.get(&key), self.services().get(&key))
+            && self.is_in_sync
+            && was_at_rest
+        {
+            self.check_group_edit(old, new)?;
+        }
+
         if is_restart && !is_upgrade && was_at_rest {
             // Settled Services do not change.
             prop_assert_eq!(before, self.comparable_services());
@@ -997,13 +1134,13 @@ struct ExpectedHolder {
 }
 
 impl ExpectedHolder {
-    fn new(key: &ServiceKey, service: &Service) -> Self {
+    fn new(key: &ServiceKey, service: &Service, has_reservation: bool) -> Self {
         let read = |key| crds::service::annotation(service, key);
         let static_ip = read("purelb.io/addresses").or(read("metallb.io/loadBalancerIPs"));
         let had_static_ip = record::condition(service, record::FOREIGN_REQUEST)
             .is_some_and(|record| record.message.contains("sharing"));
         let is_assigned_by_other = ServiceRecord::read(service).granted().is_none() && !ingress(service).is_empty();
-        let is_in_effect = static_ip.is_some() || had_static_ip || is_assigned_by_other;
+        let is_in_effect = static_ip.is_some() || has_reservation || had_static_ip || is_assigned_by_other;
         let foreign_key = read("metallb.io/allow-shared-ip").filter(|_| is_in_effect);
         let sharing_key = read("purelb.io/allow-shared-ip").or(foreign_key).map(ToOwned::to_owned);
         let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());

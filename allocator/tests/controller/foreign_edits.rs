@@ -81,7 +81,7 @@ fn other_changes_move_nothing() {
         ("addresses=10.0.0.1 IPS=10.0.0.1", &["IPS=10.0.0.3", "addresses="]),
         ("loadBalancerIP=10.0.0.1", &["POOL=routed", "loadBalancerIP="]),
         ("service-group=default", &["POOL=routed IPS=10.9.0.3", "service-group="]),
-        ("POOL=default", &["service-group=routed"]),
+        ("POOL=default service-group=routed", &["POOL="]),
     ] {
         for is_down in [false, true] {
             let mut cluster = new_cluster();

@@ -35,16 +35,16 @@ enum Outcome {
 /// `other/c` on 10.0.0.6 with the key `wide`.
 #[rustfmt::skip]
 const EDITS: &[(&str, &[(&str, Outcome)])] = &[
-    ("", &[("service-group=routed", Keeps("re-evaluate")), ("re-evaluate=true", Gets("10.9.0.1"))]),
+    ("", &[("service-group=routed", Gets("10.9.0.1")), ("service-group=default", Gets("10.0.0.1"))]),
     ("", &[("service-group=ruoted", Keeps("unknown pool \"ruoted\"")), ("service-group=default", Gets("10.0.0.1"))]),
     ("", &[("service-group=closed", Keeps("namespace denied"))]),
     ("", &[("service-group=off", Keeps("is disabled"))]),
     ("", &[("service-group=default", Unchanged)]),
-    ("", &[("service-group=default,routed", Gets("10.0.0.1 10.9.0.1")), ("service-group=routed", Keeps("10.0.0.1"))]),
+    ("", &[("service-group=default,routed", Gets("10.0.0.1 10.9.0.1")), ("service-group=routed", Gets("10.9.0.1"))]),
     ("", &[("service-group=default,none", Keeps("unknown pool"))]),
-    ("service-group=routed", &[("service-group=", Keeps("would use default")), ("re-evaluate=true", Gets("10.0.0.1"))]),
+    ("service-group=routed", &[("service-group=", Keeps("was removed")), ("re-evaluate=true", Gets("10.0.0.1"))]),
     ("service-group=routed ipFamilyPolicy=PreferDualStack ipFamilies=[IPv4,IPv6]",
-        &[("service-group=edge", Keeps("re-evaluate"))]),
+        &[("service-group=default", Gets("10.0.0.1 fd00::1"))]),
     ("", &[("labels={tier:edge}", Keeps("would use edge")), ("re-evaluate=true", Gets("10.7.0.1"))]),
     ("", &[("labels={purelb.io/addresses:10.0.0.3}", Linted("set purelb.io/addresses under metadata.annotations"))]),
     ("labels={tier:edge}", &[("labels=", Keeps("would use default"))]),
@@ -61,14 +61,15 @@ const EDITS: &[(&str, &[(&str, Outcome)])] = &[
         ("loadBalancerIP=10.0.0.3", Unchanged),
         ("loadBalancerIP=10.0.0.4", Linted("precedence")),
     ]),
-    ("", &[("externalIPs=[10.0.0.3]", Keeps("spec.externalIPs")), ("addresses=10.0.0.3", Gets("10.0.0.3"))]),
+    ("", &[("externalIPs=[10.0.0.3]", Gets("10.0.0.3")), ("externalIPs=[10.0.0.4]", Gets("10.0.0.4"))]),
+    ("", &[("externalIPs=[10.9.0.3]", Keeps("spec.externalIPs")), ("addresses=10.9.0.3", Gets("10.9.0.3"))]),
     ("", &[("externalIPs=[192.0.2.1]", Unchanged)]),
 
     ("", &[("allow-shared-ip=k", Keeps("has 10.0.0.5")), ("addresses=10.0.0.5", Gets("10.0.0.5"))]),
     ("", &[("allow-shared-ip=new", Unchanged)]),
     ("allow-shared-ip=k", &[("allow-shared-ip=", Gets("10.0.0.1"))]),
     ("allow-shared-ip=k", &[("addresses=10.0.0.3", Keeps("in all Services that share it"))]),
-    ("allow-shared-ip=k", &[("service-group=routed", Keeps("re-evaluate")), ("re-evaluate=true", Gets("10.9.0.1"))]),
+    ("allow-shared-ip=k", &[("service-group=routed", Keeps("move together")), ("re-evaluate=true", Gets("10.9.0.1"))]),
     ("allow-shared-ip=k", &[("ports=[{port:53}]", Loses("port TCP/53"))]),
     ("allow-shared-ip=wide", &[("allow-shared-ip-namespaces=other", Keeps("has 10.0.0.6"))]),
     ("", &[("allow-shared-ip-namespaces=other", Linted("without purelb.io/allow-shared-ip"))]),
@@ -155,6 +156,37 @@ pub(crate) fn addresses_of(cluster: &FakeCluster, name: &str) -> String {
     join_all(ingress(&cluster.services[&service_key(name)]), " ")
 }
 
+/// Creates or edits a Service, lets the allocator run, and returns the Service's addresses.
+pub(crate) fn apply(cluster: &mut FakeCluster, name: &str, settings: &str) -> String {
+    if cluster.services.contains_key(&service_key(name)) {
+        cluster.patch_service(&service_key(name), &parse_settings(settings));
+    } else {
+        cluster.put_service(&service_key(name), manifest_with(settings));
+    }
+    cluster.run_for(MINUTE);
+    addresses_of(cluster, name)
+}
+
+pub(crate) fn cluster_with_groups() -> FakeCluster {
+    let mut cluster = FakeCluster::default();
+    put_groups(&mut cluster);
+    cluster
+}
+
+/// Edits a Service as under 0.13.0, which didn't record its group and `externalIPs`. Then upgrades the allocator.
+pub(crate) fn edit_before_upgrade(cluster: &mut FakeCluster, name: &str, settings: &str) {
+    cluster.patch_service(&service_key(name), &parse_settings(settings));
+    cluster.edit_service(&service_key(name), |service| {
+        let mut conditions = service.status.iter_mut().flat_map(|it| &mut it.conditions).flatten();
+        conditions
+            .find(|it| it.type_ == crds::record::FOREIGN_REQUEST)
+            .unwrap()
+            .message = "{}".into();
+    });
+    cluster.restart();
+    cluster.run_for(MINUTE);
+}
+
 pub(crate) fn condition_of(cluster: &FakeCluster, name: &str) -> String {
     let condition = allocated_condition(&cluster.services[&service_key(name)]);
     condition.map(|condition| condition.message.clone()).unwrap_or_default()
@@ -237,7 +269,7 @@ fn edits_cover_all_annotations() {
 }
 
 /// Applies settings to `a` and `b`, which have different ports. With `is_gradual`, the allocator runs in between.
-fn put_pair(cluster: &mut FakeCluster, settings: &str, is_gradual: bool) {
+pub(crate) fn put_pair(cluster: &mut FakeCluster, settings: &str, is_gradual: bool) {
     for (name, port) in [("a", 1), ("b", 2)] {
         let settings = format!("{settings} ports=[{{port:{port}}}]");
         if cluster.services.contains_key(&service_key(name)) {

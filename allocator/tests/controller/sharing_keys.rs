@@ -120,13 +120,13 @@ fn service_left_alone_learns_of_the_other_address() {
 }
 
 #[test]
-fn running_service_outside_its_group_stays_until_reevaluated() {
+fn edited_service_leaves_its_partner_only_when_reevaluated() {
     let mut cluster = assert_assigned(&[("site", 80, "", "10.0.0.1"), ("database", 5432, "", "10.0.0.1")]);
     edit(&mut cluster, "database", "service-group=routed");
     cluster.restart();
     cluster.run_for(MINUTE);
     assert_eq!(addresses_of(&cluster, "database"), "10.0.0.1");
-    assert!(condition_of(&cluster, "database").contains("set the annotation purelb.io/re-evaluate"));
+    assert!(condition_of(&cluster, "database").contains("They move together"));
 
     edit(&mut cluster, "database", "re-evaluate=true");
     assert_eq!(addresses_of(&cluster, "database"), "10.9.0.1");

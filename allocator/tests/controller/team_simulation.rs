@@ -331,7 +331,8 @@ impl TeamSimulation {
         let was_shared = before.holders(address).count() > 1;
         let params = self.services.get(key);
         let wants_to_move = was_shared || params.is_some_and(|params| params.re_evaluates || !params.pins.is_empty());
-        prop_assert!(is_edited || wants_to_move, "{key} has lost an address");
+        let names_others = params.is_some_and(|it| !it.groups.is_empty() && !it.groups.contains(&address.0));
+        prop_assert!(is_edited || wants_to_move || names_others, "{key} has lost an address");
         Ok(())
     }
 

@@ -117,9 +117,14 @@ impl<'a> ServiceRecord<'a> {
         Restrictions(self.restrictions.and_then(parse_json).unwrap_or_default())
     }
 
-    /// The settled values of MetalLB's and Cilium's annotations.
-    pub fn foreign_request(&self) -> Option<RequestRecord> {
+    /// The settled values of the settings whose edits move the Service.
+    pub fn request(&self) -> Option<RequestRecord> {
         parse_json(self.foreign_request?)
+    }
+
+    /// Like [`Self::request`], but only if the record covers MetalLB's and Cilium's annotations.
+    pub fn foreign_request(&self) -> Option<RequestRecord> {
+        self.request().filter(|record| !record.ignored)
     }
 
     /// The Service's custom class, and the namespace of the installation that serves it.

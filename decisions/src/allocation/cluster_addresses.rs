@@ -10,8 +10,8 @@ use kube::ResourceExt;
 use kube::api::DynamicObject;
 
 use super::addresses::reserved::{NodeAddresses, ServiceSpecAddresses};
-use crate::allocation::foreign_request::read_claim;
 use crate::allocation::ledger::Ledger;
+use crate::allocation::service_request::read_claim;
 use crate::lists::parse_valid;
 
 /// Parses the CIDRs in a `ServiceCIDR` object, skipping invalid entries.

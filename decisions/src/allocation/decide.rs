@@ -159,7 +159,8 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
             // Service keeps its addresses in the refused family, unless it moves to a group that lacks the family, or
             // the user has asked for a re-evaluation.
             Err(refusal) if request.may_degrade && families.len() > 1 => {
-                let is_released = request.re_evaluate && pins.is_empty() && request.group_source.is_none();
+                let is_edit = request.is_changing_groups || request.group_source.is_some();
+                let is_released = request.re_evaluate && pins.is_empty() && !is_edit;
                 if !is_released && refusal.condition_reason() != "NoPoolOfFamily" {
                     addresses.extend(of_family(current, family));
                 }
@@ -426,6 +427,11 @@ impl<'a> AllocationContext<'a> {
 
     /// Takes the requested static IPs. If only some are available, the Service also keeps its existing addresses.
     fn take_pinned(&self, pins: &[IpAddr], held: Vec<IpAddr>, notes: &mut AllocationDetails) -> AddressResult {
+        // Removing a reservation changes no address, even if the Service has another one.
+        if self.request.has_reserved_pins() && !self.request.re_evaluate && pins.iter().all(|pin| held.contains(pin)) {
+            return Ok(held);
+        }
+
         let mut taken = Vec::new();
         let mut missing = None;
         // The static IPs that count against the namespace's limit so far.
@@ -556,7 +562,10 @@ impl<'a> AllocationContext<'a> {
             }
         }
 
-        if !self.request.re_evaluate {
+        let is_blocked = refusals
+            .iter()
+            .any(|refusal| refusal.condition_reason() != "NoPoolOfFamily");
+        if !self.request.re_evaluate || (self.request.is_changing_groups && is_blocked) {
             let others = held.into_iter().filter(|ip| !taken.contains(ip));
             taken.extend(others.collect::<Vec<_>>());
         }
@@ -779,6 +788,10 @@ impl<'a> AllocationContext<'a> {
             used: usage.used,
             holders: RedactedServices::visible_to(&service, &holders).into(),
             excluded: usage.excluded,
+            reservations: ledger
+                .unused_reservations(candidate.name, family)
+                .try_into()
+                .unwrap_or(u32::MAX),
             foreign_hosts: foreign_hosts.into(),
             lacks_consent: ledger.lacks_consent_to_share(candidate.name, family, &service, &request.claim),
             group,

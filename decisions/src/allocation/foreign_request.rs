@@ -5,7 +5,7 @@
 //! Service has to move anyway. Bellwether's own settings take precedence over foreign annotations, and
 //! `purelb.io/last-addresses` takes precedence over values that weren't edited.
 
-mod edits;
+pub(crate) mod edits;
 mod remarks;
 
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use crds::prefix::host_part;
 use crds::record::ServiceRecord;
 use crds::service::{annotation, ingress_entries};
 use crds::servicegroup::Group;
-use crds::{Classes, Family, ServiceKey};
+use crds::{Family, ServiceKey};
 use k8s_openapi::api::core::v1::Service;
 
 use super::addresses::claim::AddressClaim;
@@ -23,33 +23,8 @@ use crate::allocation::decide::decide_addresses;
 use crate::allocation::ledger::{HolderConflict, Ledger};
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::{
-    AddressRequest, ParsedService, SharingSettings, named_groups, parse_families, parse_pinned, parse_service,
-    requested_addresses,
+    AddressRequest, SharingSettings, named_groups, parse_families, parse_pinned, requested_addresses,
 };
-
-/// Parses a Service's request, including MetalLB's and Cilium's annotations. The Service's current addresses must
-/// already be in the ledger.
-pub fn read_service(service: &Service, classes: &Classes, ledger: &Ledger) -> ParsedService {
-    let mut request = match parse_service(service, classes) {
-        ParsedService::Request(request) => request,
-        other => return other,
-    };
-
-    let foreign = ForeignRequest::new(service, ledger);
-    match foreign.apply_to(&mut request) {
-        Ok(()) => ParsedService::Request(request),
-        Err(refusal) => {
-            let key = foreign.addresses.map(|addresses| addresses.key);
-            ParsedService::Invalid(request.service, refusal.requested_by(key))
-        }
-    }
-}
-
-/// Parses a Service's ports and sharing settings, including MetalLB's and Cilium's annotations. Works even if the rest
-/// of the request is invalid.
-pub fn read_claim(service: &Service, ledger: &Ledger) -> AddressClaim {
-    ForeignRequest::new(service, ledger).claim()
-}
 
 #[derive(Clone, Copy, Debug)]
 struct ForeignAnnotation<'a> {
@@ -100,12 +75,6 @@ fn excludes(pins: &[IpAddr], ip: IpAddr) -> bool {
     pins.iter().any(|pin| Family::of(*pin) == Family::of(ip)) && !lists(pins, ip)
 }
 
-/// Removes the former addresses that a static IP in their family, or a re-evaluation, overrides.
-fn drop_overridden_former(request: &mut AddressRequest) {
-    let is_pinned = |ip: &IpAddr| request.pinned.iter().any(|pin| Family::of(*pin) == Family::of(*ip));
-    request.former.retain(|ip| !request.re_evaluate && !is_pinned(ip));
-}
-
 /// A Service's MetalLB and Cilium annotations. All are `None` if the installation is configured to ignore them.
 #[derive(Debug)]
 pub struct ForeignRequest<'a> {
@@ -131,7 +100,7 @@ impl<'a> ForeignRequest<'a> {
         }
     }
 
-    fn claim(&self) -> AddressClaim {
+    pub(crate) fn claim(&self) -> AddressClaim {
         let mut settings = SharingSettings::read(self.service);
         settings.addresses = settings.addresses.or(self.addresses.map(|foreign| foreign.value));
         settings.namespaces = settings.namespaces.or(self.namespaces.map(|foreign| foreign.value));
@@ -164,7 +133,9 @@ impl<'a> ForeignRequest<'a> {
     }
 
     fn has_static_ip(&self) -> bool {
-        self.addresses.is_some() || requested_addresses(self.service).is_some()
+        self.addresses.is_some()
+            || requested_addresses(self.service).is_some()
+            || !self.ledger.reservations().addresses_of(&self.key()).is_empty()
     }
 
     fn families(&self) -> Vec<Family> {
@@ -221,8 +192,7 @@ impl<'a> ForeignRequest<'a> {
 
     /// Finds a static IP, from any annotation, that belongs to a group other than `pool`. Returns the IP and its group.
     fn static_ip_outside(&self, pool: &str) -> Option<(IpAddr, &'a str)> {
-        let own = parse_pinned(requested_addresses(self.service), &[], Refusal::InvalidAddress);
-        let mut pins = own.into_iter().chain(self.static_ips()).flatten();
+        let mut pins = self.written_ips().into_iter();
         pins.find_map(|pin| Some((pin, self.group_of_pin(pin).filter(|group| *group != pool)?)))
     }
 
@@ -233,7 +203,7 @@ impl<'a> ForeignRequest<'a> {
     }
 
     /// Returns the group that one of the Service's current addresses came from.
-    fn origin_of(&self, ip: IpAddr) -> Option<String> {
+    pub(crate) fn origin_of(&self, ip: IpAddr) -> Option<String> {
         // Fall back to the Service's status, because the kubectl plugin's ledger doesn't contain addresses from
         // external providers.
         let recorded = || {
@@ -243,10 +213,25 @@ impl<'a> ForeignRequest<'a> {
         self.ledger.source_group(ip).map(ToOwned::to_owned).or_else(recorded)
     }
 
-    fn apply_to(&self, request: &mut AddressRequest) -> Result<(), Refusal> {
-        if self.addresses.or(self.sharing_key).or(self.namespaces).is_some() {
-            request.claim = self.claim();
-        }
+    /// The static IPs that the Service's own settings request in any annotation, whether or not it has them.
+    pub(crate) fn written_ips(&self) -> Vec<IpAddr> {
+        let own = parse_pinned(requested_addresses(self.service), &[], Refusal::InvalidAddress);
+        own.into_iter().chain(self.static_ips()).flatten().collect()
+    }
+
+    /// The groups that the Service names in any annotation.
+    pub(crate) fn written_groups(&self) -> Vec<String> {
+        self.group()
+            .map_or_else(|| named_groups(self.service), |pool| vec![pool.to_owned()])
+    }
+
+    /// Adds the static IPs and the pool to the request.
+    pub(crate) fn apply_to(&self, request: &mut AddressRequest) -> Result<(), Refusal> {
+        self.apply_choice(request)
+            .map_err(|refusal| refusal.requested_by(self.addresses.map(|addresses| addresses.key)))
+    }
+
+    fn apply_choice(&self, request: &mut AddressRequest) -> Result<(), Refusal> {
         if self.addresses.or(self.pool).is_none() {
             return Ok(());
         }
@@ -257,7 +242,7 @@ impl<'a> ForeignRequest<'a> {
         if request.re_evaluate || has_new_ips || has_new_pool {
             request.re_evaluate |= has_new_pool;
             self.add_choice(request, self.static_ips()?, self.group());
-            drop_overridden_former(request);
+            request.drop_overridden_former();
         } else if held.is_empty() {
             self.choose_new_addresses(request)?;
         } else if let Some(moved) = self.request_for_forced_move(request, held) {

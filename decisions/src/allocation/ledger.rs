@@ -13,6 +13,7 @@ pub mod ipam_offers;
 pub mod namespace_usage;
 pub mod pool_allocator;
 pub mod pool_usage;
+pub mod reservations;
 pub mod resting;
 pub mod unmet_requests;
 
@@ -41,6 +42,7 @@ use super::ledger::ipam_offers::IpamOffers;
 use super::ledger::namespace_usage::{CountedAddresses, NamespaceUsage};
 use super::ledger::pool_allocator::{PoolAllocator, SearchOrder, is_special_address};
 use super::ledger::pool_usage::PoolUsage;
+use super::ledger::reservations::Reservations;
 use super::ledger::resting::{LastHolder, ReleaseCause, RestingAddresses};
 use super::ledger::unmet_requests::{UnmetRequest, UnmetRequests};
 use crate::Uptime;
@@ -106,6 +108,8 @@ pub struct Ledger {
     first_checks: FirstChecks,
     /// Addresses that must not be assigned.
     reserved: ReservedAddresses,
+    /// Addresses that only certain Services get.
+    reservations: Reservations,
     unmet_requests: UnmetRequests,
     /// A counter that is incremented whenever an address is recorded for a Service. It shows which Service had a shared
     /// address first.
@@ -126,6 +130,7 @@ impl Ledger {
     /// Replaces the groups. Services keep their addresses.
     pub fn set_groups(&mut self, groups: BTreeMap<String, Group>) {
         self.namespaces.set_groups(&groups);
+        self.reservations = Reservations::new(&groups);
         self.has_namespace_limits = groups.values().any(|group| group.namespace_limit.is_some());
         // Reserve broadcast and anycast addresses only in local pools, because routed VIPs aren't on a link.
         let local_groups = groups.values().filter(|group| group.announce != Announce::Remote);
@@ -237,6 +242,11 @@ impl Ledger {
             spaces.push(space);
             excluded.push(reserved);
         }
+        for (ip, _) in self.reservations.in_group(&group) {
+            for space in &mut spaces {
+                space.reserve(ip);
+            }
+        }
 
         GroupPools {
             group,
@@ -326,7 +336,7 @@ impl Ledger {
         current.or_else(|| Some(self.old_prefix_address(ip)?.group))
     }
 
-    /// Changes take effect only after a call to [`Ledger::apply_reservations`].
+    /// Changes take effect only after a call to [`Ledger::apply_reserved_addresses`].
     pub const fn reserved_mut(&mut self) -> &mut ReservedAddresses {
         &mut self.reserved
     }
@@ -335,8 +345,12 @@ impl Ledger {
         &self.reserved
     }
 
+    pub const fn reservations(&self) -> &Reservations {
+        &self.reservations
+    }
+
     /// Applies the changes made through [`Ledger::reserved_mut`]. Returns whether a pool's free addresses changed.
-    pub fn apply_reservations(&mut self) -> bool {
+    pub fn apply_reserved_addresses(&mut self) -> bool {
         if !self.reserved.refresh() {
             return false;
         }
@@ -360,7 +374,7 @@ impl Ledger {
     }
 
     /// Records the addresses on a node's interfaces, other than those that its agent added. The change takes effect
-    /// after a call to [`Ledger::apply_reservations`].
+    /// after a call to [`Ledger::apply_reserved_addresses`].
     pub fn set_interface_addresses(&mut self, now: Uptime, node: &str, addresses: &[IpAddr]) {
         self.reserved.set_interfaces(now, node, addresses.to_vec());
         for ip in addresses {
@@ -602,6 +616,13 @@ impl Ledger {
             })
     }
 
+    /// Counts the addresses that a group's reservations keep for Services that don't have them yet.
+    pub fn unused_reservations(&self, group: &str, family: Family) -> u64 {
+        self.pool_allocators(group, family)
+            .map(|(_, space)| space.reserved_count())
+            .sum()
+    }
+
     /// The address that a group would assign next to a Service in `namespace`.
     pub(crate) fn next_free_address(
         &self,
@@ -753,6 +774,13 @@ impl Ledger {
             })
     }
 
+    /// Whether a Service that could share `ip` with the requester lists the same static IPs, even if neither uses them.
+    pub(crate) fn has_partner_with_same_pins(&self, ip: IpAddr, request: &AddressRequest) -> bool {
+        let pins = |claim: &AddressClaim| claim.sharing.as_ref().map(|sharing| sharing.pinned.clone());
+        let mut partners = self.sharing_partners(ip, &request.service, &request.claim);
+        partners.any(|partner| pins(&partner.claim) == pins(&request.claim))
+    }
+
     /// The first address that [`Ledger::shared_addresses`] returns.
     pub(crate) fn shared_address(&self, service: &ServiceKey, claim: &AddressClaim, family: Family) -> Option<IpAddr> {
         self.shared_addresses(service, claim, family).next()
@@ -789,7 +817,7 @@ impl Ledger {
         self.sharing_partners(ip, service, claim).next().is_some()
     }
 
-    fn sharing_partners(
+    pub(crate) fn sharing_partners(
         &self,
         ip: IpAddr,
         service: &ServiceKey,
@@ -929,6 +957,8 @@ impl Ledger {
             return Err(Refusal::Reserved { ip, reason });
         }
 
+        self.check_reservation(ip, service, claim)?;
+
         for occupied in std::iter::once(ip).chain(self.old_prefix_aliases(ip)) {
             self.check_not_served_by_other(occupied, service)?;
             let obstacles: Vec<_> = self.sharing_obstacles(occupied, service, claim).collect();
@@ -937,6 +967,28 @@ impl Ledger {
             }
         }
         Ok(())
+    }
+
+    /// Fails if a group reserves `ip` for another Service, unless `service` has it already or may share it with that one.
+    fn check_reservation(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> Result<(), Refusal> {
+        let Some(owner) = self.reservations.owner_of(ip).filter(|owner| *owner != service) else {
+            return Ok(());
+        };
+        let holds = |service| {
+            self.addresses_of(service)
+                .iter()
+                .any(|held| self.counted_as(*held) == ip)
+        };
+        if holds(service) || (claim.sharing.is_some() && holds(owner)) {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "has a reservation for {} in ServiceGroup {}",
+            RedactedServices::visible_to(service, [owner]),
+            self.group_of(ip).unwrap_or_default()
+        );
+        Err(Refusal::Reserved { ip, reason })
     }
 
     /// Fails if another load balancer serves a Service on `ip`, unless `service` already has the address too.

@@ -47,7 +47,7 @@ pub enum Refusal {
     #[error(
         "{}{}; {})",
         exhausted_prefix(group, service, *lacks_consent),
-        describe_usage(group, *family, *used, holders, *excluded, foreign_hosts),
+        describe_usage(group, *family, *used, holders, (*excluded, *reservations), foreign_hosts),
         exhausted_advice(*lacks_consent)
     )]
     Exhausted {
@@ -60,6 +60,8 @@ pub enum Refusal {
         holders: Box<RedactedServices>,
         /// The number of reserved or quarantined addresses.
         excluded: u64,
+        /// The number of unused addresses that reservations keep for other Services.
+        reservations: u32,
         /// The first few quarantined addresses. One extra entry signals that the list is truncated.
         foreign_hosts: Box<[(IpAddr, ForeignHost)]>,
         /// Whether a Service in another namespace holds an address with the same sharing key, but the two Services
@@ -282,7 +284,7 @@ pub enum Refusal {
         /// The ranges that are full, as they are written in the ServiceGroup.
         ranges: Vec<String>,
     },
-    /// A refusal of what MetalLB's or Cilium's annotation `key` requests.
+    /// A refusal of what a reservation, or MetalLB's or Cilium's annotation `key`, requests.
     #[error("{refusal}{}", requested_suffix(key))]
     Requested { key: &'static str, refusal: Box<Self> },
 }
@@ -598,10 +600,10 @@ fn describe_usage(
     family: Family,
     used: u64,
     holders: &RedactedServices,
-    excluded: u64,
+    (excluded, reservations): (u64, u32),
     foreign_hosts: &[(IpAddr, ForeignHost)],
 ) -> String {
-    if excluded == 0 {
+    if excluded == 0 && reservations == 0 {
         return format!("all {used} {family} addresses are in use, by {holders}");
     }
 
@@ -616,6 +618,10 @@ fn describe_usage(
         .map(|(ip, host)| format!("{ip} is in use by {host}"))
         .collect();
     parts.extend((!hosts.is_empty()).then(|| join_limited(&hosts, ", ")));
+
+    if reservations > 0 {
+        parts.push(format!("spec.reservations keeps {reservations} for other Services"));
+    }
 
     let rest = excluded.saturating_sub(u64::try_from(foreign_hosts.len()).unwrap_or(u64::MAX));
     if rest > 0 {

@@ -21,6 +21,9 @@ use crate::lists::{parse_valid, unique};
 /// The group that a Service uses if it doesn't name one and no other group applies to it.
 pub(crate) const DEFAULT_GROUP: &str = "default";
 
+/// The [`AddressRequest::pin_source`] of addresses that a group reserves for the Service.
+pub const RESERVATION: &str = "spec.reservations of its ServiceGroup";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressRequest {
     pub service: ServiceKey,
@@ -32,7 +35,7 @@ pub struct AddressRequest {
     pub labels: BTreeMap<String, String>,
     /// The static IPs that the Service requests.
     pub pinned: Vec<IpAddr>,
-    /// The annotation that `pinned` was read from, or `None` for `purelb.io/addresses` and `spec.loadBalancerIP`. Only
+    /// The setting that `pinned` was read from, or `None` for `purelb.io/addresses` and `spec.loadBalancerIP`. Only
     /// those two settings override `groups`.
     pub pin_source: Option<&'static str>,
     /// The addresses that the Service had before it was restored from a backup. They are preferred over other free
@@ -45,8 +48,11 @@ pub struct AddressRequest {
     /// Overrides the group's `multiPool` setting, which assigns one address from each range.
     pub multi_pool: Option<bool>,
     /// Whether the Service's current addresses are reconsidered instead of simply kept. The cause is
-    /// `purelb.io/re-evaluate`, or an edit of MetalLB's pool annotation.
+    /// `purelb.io/re-evaluate`, or an edit of a group annotation.
     pub re_evaluate: bool,
+    /// Whether an edit of `purelb.io/service-group` is the only cause of `re_evaluate`. The Service then releases no
+    /// address while one of the new groups can't serve it.
+    pub is_changing_groups: bool,
     pub claim: AddressClaim,
     /// Events about how the request is written, for example because it uses a deprecated field.
     pub events: Vec<Notice>,
@@ -58,7 +64,17 @@ impl AddressRequest {
         self.pinned.contains(&ip) || self.pinned.contains(&crds::prefix::host_part(ip))
     }
 
-    /// Adds the MetalLB or Cilium annotation to a refusal, if that annotation requests what was refused.
+    pub(crate) fn has_reserved_pins(&self) -> bool {
+        self.pin_source == Some(RESERVATION)
+    }
+
+    /// Removes the former addresses that a static IP in their family, or a re-evaluation, overrides.
+    pub(crate) fn drop_overridden_former(&mut self) {
+        let is_pinned = |ip: &IpAddr| self.pinned.iter().any(|pin| Family::of(*pin) == Family::of(*ip));
+        self.former.retain(|ip| !self.re_evaluate && !is_pinned(ip));
+    }
+
+    /// Adds the reservation, or the MetalLB or Cilium annotation, to a refusal of what it requests.
     pub(crate) fn name_source(&self, refusal: Refusal) -> Refusal {
         let source = match refusal {
             Refusal::Awaited { .. } | Refusal::MultiPoolBalanced(_) | Refusal::MultiPoolShared => None,
@@ -67,9 +83,11 @@ impl AddressRequest {
         refusal.requested_by(source)
     }
 
-    /// The MetalLB or Cilium annotation that is responsible for a refusal, if any.
+    /// The reservation, or the MetalLB or Cilium annotation, that is responsible for a refusal, if any.
     pub fn foreign_source(&self, is_refused_by_group: bool) -> Option<&'static str> {
-        if is_refused_by_group && !self.groups.is_empty() {
+        if self.has_reserved_pins() {
+            self.pin_source
+        } else if is_refused_by_group && !self.groups.is_empty() {
             self.group_source
         } else {
             self.pin_source.and_then(annotations::compatible_key)
@@ -152,18 +170,15 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
         may_degrade: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
         multi_pool: annotation(service, annotations::MULTI_POOL).map(|value| value == "true"),
         re_evaluate: requests_reevaluation(service),
+        is_changing_groups: false,
         claim: parse_claim(service),
         events,
     };
 
-    // A static IP or `purelb.io/re-evaluate` takes precedence over the addresses that the Service had before it was
-    // restored from a backup.
-    if !request.re_evaluate {
-        let is_pinned = |family| request.pinned.iter().any(|pin| Family::of(*pin) == family);
-        let mut former = former_addresses(service);
-        former.retain(|ip| request.accepts(Family::of(*ip)) && !is_pinned(Family::of(*ip)));
-        request.former = former;
-    }
+    let mut former = former_addresses(service);
+    former.retain(|ip| request.accepts(Family::of(*ip)));
+    request.former = former;
+    request.drop_overridden_former();
     Ok(request)
 }
 
@@ -244,6 +259,7 @@ impl<'a> SharingSettings<'a> {
             namespaces: namespaces.map(SmolStr::from).collect(),
             endpoints: endpoint_policy(service),
             pinned: parse_valid(split_list(self.addresses.unwrap_or_default())).collect(),
+            next_groups: Vec::new(),
         });
 
         AddressClaim {

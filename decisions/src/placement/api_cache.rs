@@ -387,6 +387,8 @@ impl ApiCache {
         match watch_event {
             WatchEvent::Service(event) => self.apply_service_event(event),
             WatchEvent::Group(event) => {
+                // Only the allocator needs the reservations, and editing them must not cause a full sync.
+                let event = event.modify(|group| group.spec.reservations = None);
                 // The end of the first listing counts as a change, so all its groups are parsed only once.
                 let is_listing = !self.groups.is_synced() && matches!(event, watcher::Event::InitApply(_));
                 if apply_and_compare_specs(&mut self.groups, event, |group| &group.spec) && !is_listing {

@@ -82,6 +82,8 @@ pub struct ClusterSnapshot {
     pub purelb_speaker: Option<Subject>,
     /// The `ClusterRoleBinding`s for PureLB's agents, if the user may read them.
     pub old_agent_bindings: Vec<String>,
+    /// The chart's hooks that nothing is going to delete.
+    pub leftover_hooks: Vec<Subject>,
     /// PureLB features in use that Bellwether lacks. They are only read for the pre-installation checks.
     pub purelb_additions: PurelbAdditions,
     pub kube_proxy: Option<KubeProxyConfig>,

@@ -27,6 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use super::api_client::{
     connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error, server_time,
 };
+use super::chart_hooks::read_leftover_hooks;
 use super::clock_offsets::read_clock_offsets;
 use super::foreign_balancers::read_foreign_objects;
 use super::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install_namespace};
@@ -52,7 +53,8 @@ pub(crate) struct SnapshotOptions {
     pub(crate) network_policies: bool,
     /// Objects and fields of PureLB that Bellwether lacks.
     pub(crate) purelb_additions: bool,
-    pub(crate) old_agent_bindings: bool,
+    /// Objects that only a migration or a Helm hook needed.
+    pub(crate) leftovers: bool,
     pub(crate) program_states: bool,
     /// Like `program_states`, but a slow or unreachable Pod isn't reported as a failed read.
     pub(crate) reachable_states: bool,
@@ -133,8 +135,9 @@ pub(crate) async fn read_snapshot(
         let namespaces = Box::pin(read_policy_namespaces(client, &cluster.services)).await;
         cluster.policy_namespaces = namespaces.unwrap_or_default();
     }
-    if extras.old_agent_bindings {
+    if extras.leftovers {
         cluster.old_agent_bindings = read_old_agent_bindings(client).await;
+        cluster.leftover_hooks = Box::pin(read_leftover_hooks(client, &cluster.namespace, cluster.now)).await;
     }
     if extras.purelb_additions {
         let additions = read_purelb_additions(client).await;

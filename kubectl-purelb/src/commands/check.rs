@@ -9,7 +9,9 @@ use decisions::allocation::service_status::ingress_ownership::foreign_entries;
 use serde::Serialize;
 use strum::IntoEnumIterator as _;
 
-use super::check::manifest_effects::{added_findings, apply_requested_moves, self_contained_findings};
+use super::check::manifest_effects::{
+    added_findings, apply_requested_moves, missing_reservations, self_contained_findings,
+};
 use super::check::manifests::CheckedManifests;
 use super::check::traffic::TrafficReport;
 use crate::cluster::snapshot::{ClusterSnapshot, without_group_references};
@@ -142,7 +144,9 @@ pub fn check_before_install(view: &ClusterView<'_>) -> CheckReport {
 pub fn check_manifests(before: &ClusterView<'_>, manifests: &CheckedManifests, namespace: &str) -> CheckReport {
     let mut after = manifests.apply_to(before.cluster, namespace);
     apply_requested_moves(&mut after);
-    let findings = added_findings(before, &ClusterView::new(&after));
+    let view = ClusterView::new(&after);
+    let mut findings = added_findings(before, &view);
+    findings.extend(missing_reservations(&view, &manifests.service_keys(namespace)));
     report_on_files(findings, manifests, &after, true)
 }
 
@@ -157,7 +161,9 @@ pub fn check_manifests_alone(manifests: &CheckedManifests, namespace: &str, inst
         *service = without_group_references(service);
     }
 
-    let findings = self_contained_findings(&ClusterView::new(&cluster));
+    let view = ClusterView::new(&cluster);
+    let mut findings = self_contained_findings(&view);
+    findings.extend(missing_reservations(&view, &manifests.service_keys(namespace)));
     CheckReport {
         failed_reads: CLUSTER_CHECKS.map(ToOwned::to_owned).into(),
         ..report_on_files(findings, manifests, &cluster, false)

@@ -413,6 +413,8 @@ fn describe_origin(view: &ClusterView<'_>, managed: &ServiceView<'_>, vip: &Assi
         None => format!("from group {name}, which no longer contains it"),
     };
 
+    let owner = view.ledger.reservations().owner_of(vip.ip);
+    let origin = origin + &owner.map(|owner| format!(", reserved for {owner}")).unwrap_or_default();
     match view.ledger.holder_count(vip.ip) {
         0 | 1 => origin,
         holders => format!("{origin}, shared with {}", pluralize(holders - 1, "Service")),
@@ -820,7 +822,10 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Result<Vec<Explanation
             match (foreign_host, reserved) {
                 (Some(host), _) => format!("{ip} is in use by {host}. Node {} detected that.", host.node),
                 (None, Some((_, reason))) => format!("{ip} {reason}, so no Service gets it."),
-                (None, None) => format!("{ip} is free."),
+                (None, None) => match view.ledger.reservations().owner_of(ip) {
+                    Some(owner) => format!("{ip} is reserved for Service {owner}, which doesn't have it yet."),
+                    None => format!("{ip} is free."),
+                },
             }
         }
         None => format!("{ip} is not in any group."),

@@ -12,7 +12,8 @@ use serde::Serialize;
 use serde_with::skip_serializing_none;
 
 use crate::output::render::{
-    DASH, Report, TextColor, TextStyle, TextTable, add_line, format_count, join_first, or_dash, pluralize, usage_bar,
+    DASH, Report, TextColor, TextStyle, TextTable, add_line, format_count, join_all, join_first, or_dash, pluralize,
+    usage_bar,
 };
 use crate::view::{AgentView, ClusterView, ServicesByAddress};
 
@@ -78,6 +79,8 @@ pub(crate) struct FamilyRow {
     pub(crate) used: u64,
     pub(crate) free: u64,
     pub(crate) left_out: u64,
+    /// Addresses that reservations keep for Services that don't have them yet.
+    reserved: u64,
 }
 
 /// The number of a group's addresses that one namespace holds.
@@ -92,6 +95,8 @@ pub(crate) struct NamespaceRow {
 pub(crate) struct AddressHolders {
     address: IpAddr,
     services: Vec<String>,
+    #[serde(rename = "reservedFor", skip_serializing_if = "Option::is_none")]
+    reserved_for: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -256,6 +261,7 @@ impl GroupRow {
                 used: usage.used,
                 free: usage.free,
                 left_out: usage.excluded,
+                reserved: view.ledger.unused_reservations(&self.name, family),
             });
         }
         self.families.retain(|family| !family.ranges.is_empty());
@@ -280,14 +286,10 @@ impl GroupRow {
         options: &PoolsArgs,
         by_address: &ServicesByAddress<'_>,
     ) {
+        if options.services {
+            self.holders = list_holders(view, group, by_address);
+        }
         for pool in group.pools() {
-            let inside = by_address.range(pool.range.first()..=pool.range.last());
-            if options.services {
-                self.holders.extend(inside.map(|(ip, services)| AddressHolders {
-                    address: *ip,
-                    services: services.iter().map(|(key, _)| key.to_string()).collect(),
-                }));
-            }
             if options.free {
                 self.free.extend(next_free_addresses(view, &self.name, pool.range));
             }
@@ -325,15 +327,39 @@ impl GroupRow {
 impl FamilyRow {
     /// Returns the cells of the RANGE, USED, FREE and FULL columns.
     fn cells(&self, style: TextStyle) -> [String; 4] {
-        let total = self.used.saturating_add(self.free);
-        let percent = u128::from(self.used) * 100 / u128::from(total.max(1));
+        let taken = self.used.saturating_add(self.reserved);
+        let total = taken.saturating_add(self.free);
+        let percent = u128::from(taken) * 100 / u128::from(total.max(1));
         [
             join_first(&self.ranges, if style.is_wide { usize::MAX } else { 1 }, " "),
             self.used.to_string(),
             format_count(self.free),
-            format!("{} {percent}%", usage_bar(self.used, total)),
+            format!("{} {percent}%", usage_bar(taken, total)),
         ]
     }
+}
+
+/// A group's used and reserved addresses, in order.
+fn list_holders(view: &ClusterView<'_>, group: &Group, by_address: &ServicesByAddress<'_>) -> Vec<AddressHolders> {
+    let reservations = view.ledger.reservations();
+    let used = group
+        .pools()
+        .iter()
+        .flat_map(|pool| by_address.range(pool.range.first()..=pool.range.last()));
+    let mut addresses: BTreeSet<IpAddr> = used.map(|(ip, _)| *ip).collect();
+    addresses.extend(reservations.in_group(group).map(|(ip, _)| ip));
+
+    let to_entry = |address| AddressHolders {
+        address,
+        services: by_address
+            .get(&address)
+            .into_iter()
+            .flatten()
+            .map(|(key, _)| key.to_string())
+            .collect(),
+        reserved_for: reservations.owner_of(address).map(ToString::to_string),
+    };
+    addresses.into_iter().map(to_entry).collect()
 }
 
 fn describe_serving_nodes(view: &ClusterView<'_>, group: &Group) -> String {
@@ -352,6 +378,8 @@ fn address_symbol(view: &ClusterView<'_>, group: &str, ip: IpAddr) -> char {
         '▒'
     } else if view.ledger.holder_count(ip) > 0 {
         '█'
+    } else if view.ledger.reservations().owner_of(ip).is_some() {
+        'r'
     } else if view.ledger.excluded_ranges(group).any(|(range, _)| range.contains(ip)) {
         'x'
     } else {
@@ -441,6 +469,7 @@ pub(crate) fn build_usage_cells(
             _ if is_foreign => 'h',
             '█' if each == 1 => 'u',
             'x' if used == 0 => 'x',
+            'r' if each == 1 => 'x',
             _ if used > end - start => 'u',
             _ if used > 0 => 'p',
             _ => 'f',
@@ -460,6 +489,11 @@ impl PoolsReport {
     /// Renders the text that follows the table.
     fn render_details(&self, style: TextStyle) -> String {
         let mut text: String = self.groups.iter().map(|group| group.render_namespaces(style)).collect();
+        for group in &self.groups {
+            for FamilyRow { family, reserved, .. } in group.families.iter().filter(|row| row.reserved > 0) {
+                add_line!(text, "{} {family} reserved and not yet in use: {reserved}", group.name);
+            }
+        }
         if !text.is_empty() {
             text.insert(0, '\n');
         }
@@ -467,7 +501,7 @@ impl PoolsReport {
         for group in &self.groups {
             for map in &group.maps {
                 text.push('\n');
-                let legend = "█ used  ▒ another host's  x not for Services  · free";
+                let legend = "█ used  ▒ another host's  r reserved  x not for Services  · free";
                 add_line!(text, "{} {}   {legend}", group.name, map.range);
                 let widths = map.rows.iter().map(|(ip, _)| ip.to_string().len());
                 let width = widths.max().unwrap_or_default();
@@ -487,7 +521,13 @@ impl PoolsReport {
                 text.push('\n');
                 add_line!(text, "{}", style.paint(TextColor::Bold, &group.name));
                 for entry in &group.holders {
-                    add_line!(text, "  {}  {}", entry.address, entry.services.join(", "));
+                    let reserved = entry.reserved_for.as_ref().map(|owner| format!("reserved for {owner}"));
+                    add_line!(
+                        text,
+                        "  {}  {}",
+                        entry.address,
+                        join_all(entry.services.iter().chain(&reserved), ", ")
+                    );
                 }
             }
         }

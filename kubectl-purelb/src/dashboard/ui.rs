@@ -118,7 +118,7 @@ const DASHBOARD_READ_OPTIONS: SnapshotOptions = SnapshotOptions {
     history: true,
     foreign_balancers: true,
     purelb_additions: false,
-    old_agent_bindings: false,
+    leftovers: false,
     program_states: false,
     reachable_states: false,
 };

@@ -1,15 +1,19 @@
-//! `pin`: prints the addresses of Services as annotations, so that they get the same addresses in another cluster.
+//! `pin`: prints the addresses of Services as annotations or reservations, so that they get the same addresses in
+//! another cluster.
+
+mod reservations;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crds::annotations;
 use crds::prefix::host_part;
 use crds::servicegroup::Group;
+use crds::{ServiceKey, annotations};
 use decisions::allocation::request::requested_addresses;
 use decisions::allocation::service_status::ingress_ownership::IngressOwnership::{Adopted, Managed};
 use serde::Serialize;
 
+pub use self::reservations::{ReservationReport, list_reservations};
 use crate::output::render::{AnnotationMap, Report, TextStyle, add_line, annotate_command, join_all};
 use crate::view::{AssignedVip, ClusterView, ServiceView};
 
@@ -79,17 +83,23 @@ fn restore_obstacle(view: &ClusterView<'_>, managed: &ServiceView<'_>, vip: &Ass
     })
 }
 
+/// The Services with addresses from the allocator, in one namespace or in all.
+fn served_services<'v, 'a>(
+    view: &'v ClusterView<'a>,
+    namespace: Option<&'v str>,
+) -> impl Iterator<Item = (&'v ServiceKey, &'v ServiceView<'a>)> {
+    view.services.iter().filter(move |(key, managed)| {
+        namespace.is_none_or(|namespace| namespace == key.namespace)
+            && matches!(managed.ownership, Managed(_) | Adopted(_))
+    })
+}
+
 /// Lists the pins for the Services in one namespace, or in all namespaces. Services that already request an address are
 /// left out, because the annotation would override later changes to their manifests.
 pub fn list_pins(view: &ClusterView<'_>, namespace: Option<&str>) -> PinReport {
     let mut items = Vec::new();
     let mut remarks = Vec::new();
-    for (key, managed) in &view.services {
-        let is_selected = namespace.is_none_or(|namespace| namespace == key.namespace);
-        if !is_selected || !matches!(managed.ownership, Managed(_) | Adopted(_)) {
-            continue;
-        }
-
+    for (key, managed) in served_services(view, namespace) {
         let obstacles = managed
             .vips
             .iter()

@@ -11,13 +11,13 @@ use crds::service::{annotation, is_load_balancer};
 use crds::servicegroup::Group;
 use crds::{Announce, Classes, ServiceKey, annotations, conflict};
 use decisions::allocation::decide::{decide_addresses, keep_addresses};
-use decisions::allocation::foreign_request::{read_claim, read_service};
 use decisions::allocation::ledger::{AddressClaim, Ledger};
 use decisions::allocation::nodes::announcements::announcement_reports;
 use decisions::allocation::nodes::reports::{NodeReport, NodeReports};
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::report::unapplied::UnappliedSettings;
 use decisions::allocation::request::{self, AddressRequest, ParsedService};
+use decisions::allocation::service_request::{read_claim, read_service};
 use decisions::allocation::service_status::ingress_ownership::{IngressOwnership, startup_priority};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -394,9 +394,9 @@ pub(super) fn pending_reason(key: &ServiceKey, managed: &ServiceView<'_>, ledger
 
     let held = ledger.addresses_of(key);
     let is_assigned = condition.is_some_and(|condition| condition.status == "True" && condition.reason == "Assigned");
-    // With `check -f`, the condition describes the old request, so it may say Assigned although the new static IP is
-    // blocked.
-    if is_assigned && !held.is_empty() && !has_blocked_static_ip(ledger, request) {
+    // With `check -f`, the condition describes the old request, so it may say Assigned although the new static IP or
+    // group is blocked.
+    if is_assigned && !held.is_empty() && !request.is_changing_groups && !has_blocked_static_ip(ledger, request) {
         return None;
     }
 

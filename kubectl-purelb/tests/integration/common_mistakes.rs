@@ -105,7 +105,8 @@ fn check_of_files_predicts_a_deadlock() {
             )
         });
         let files = CheckedManifests::from_documents(&parse_input(&manifests.join("\n---\n")).unwrap());
-        let findings = check::check_manifests(&ClusterView::new(&cluster), &files, "default").findings;
+        let mut findings = check::check_manifests(&ClusterView::new(&cluster), &files, "default").findings;
+        findings.retain(|finding| finding.code.name() != "PLB504");
 
         assert_eq!(findings.len(), expected.len(), "{web} {new}: {findings:?}");
         for (finding, part) in findings.iter().zip(expected) {

@@ -27,6 +27,7 @@ mod network_policies;
 mod node_subnets;
 mod other_balancers;
 mod preemption;
+mod reservations;
 mod routed_addresses;
 mod source_ranges;
 mod symptoms;

@@ -51,6 +51,9 @@ pub struct SharingRules {
     pub endpoints: EndpointPolicy,
     /// The Service's static IPs. If all Services on a shared address request the same new IP, they move together.
     pub pinned: Vec<IpAddr>,
+    /// The groups that the Service is about to move to, sorted by name. An edit moves Services off a shared address
+    /// only once they all name the same groups.
+    pub next_groups: Vec<String>,
 }
 
 /// Which endpoints may serve the traffic that arrives on a node.

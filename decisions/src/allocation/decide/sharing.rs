@@ -23,7 +23,17 @@ impl AllocationContext<'_> {
         let has_same_pin = |ip: &IpAddr| ledger.has_partner_on_pinned_address(*ip, request);
         if request.claim.binding_key().is_none() {
             let is_shareable = |ip: &IpAddr| ledger.check_claim(*ip, &request.service, &request.claim).is_ok();
-            return joinable.iter().copied().filter(has_same_pin).find(is_shareable);
+            // Services that had the same static IP stay together when a group annotation overrides it.
+            let moved_first = |ip: &IpAddr| {
+                request.is_changing_groups
+                    && ledger.source_group(*ip) == Some(candidate.name)
+                    && ledger.has_partner_with_same_pins(*ip, request)
+            };
+            return joinable
+                .iter()
+                .copied()
+                .filter(|ip| has_same_pin(ip) || moved_first(ip))
+                .find(is_shareable);
         }
         if !request.groups.is_empty() {
             return first_in(candidate);

@@ -1,6 +1,6 @@
 //! Tells an edit of a foreign static IP or pool annotation from a stale value.
 //!
-//! The [`FOREIGN_REQUEST`] condition has a digest of each annotation's last *settled* value. A value is settled if it
+//! The Service's [`RequestRecord`] has a digest of each annotation's last *settled* value. A value is settled if it
 //! was there when the condition was first written, if the Service's addresses match it, or if one of Bellwether's own
 //! settings overrides it. Any other valid value is an edit. A blocked edit isn't recorded, so it stays an edit until it
 //! is applied or reverted. Removing an annotation leaves its digest, so restoring the value isn't an edit.
@@ -11,9 +11,7 @@
 use std::net::IpAddr;
 
 use crds::annotations::{ADDRESSES, SERVICE_GROUP};
-use crds::record::{self, FOREIGN_REQUEST, RequestRecord, ServiceRecord};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use k8s_openapi::jiff::Timestamp;
+use crds::record::{RequestRecord, ServiceRecord};
 use sha2::{Digest, Sha256};
 
 use super::{ForeignAnnotation, ForeignRequest, foreign_annotations, has_pin, lists};
@@ -33,7 +31,7 @@ fn settled<'a>(record: &'a RequestRecord, equivalent: &str) -> Option<&'a str> {
     digest.as_deref()
 }
 
-fn digest_of(text: &str) -> String {
+pub(crate) fn digest_of(text: &str) -> String {
     let hash = Sha256::digest(text);
     join_all(hash.iter().take(DIGEST_BYTES).map(|byte| format!("{byte:02x}")), "")
 }
@@ -80,34 +78,26 @@ impl ForeignRequest<'_> {
             })
     }
 
-    /// Builds the [`FOREIGN_REQUEST`] condition for a Service that has `addresses` from now on. A Service has the
-    /// condition from its first address on, unless the installation ignores foreign annotations.
-    pub(crate) fn record_condition(&self, addresses: &[IpAddr], now: Timestamp) -> Option<Condition> {
-        let before = ServiceRecord::read(self.service).foreign_request();
-        if !self.ledger.reads_foreign_annotations() || (before.is_none() && addresses.is_empty()) {
-            return None;
+    /// The foreign annotations' part of the record, for a Service that has `addresses` from now on.
+    pub(crate) fn record(&self, addresses: &[IpAddr]) -> RequestRecord {
+        if !self.ledger.reads_foreign_annotations() {
+            return RequestRecord {
+                ignored: true,
+                ..RequestRecord::default()
+            };
         }
 
+        let before = ServiceRecord::read(self.service).foreign_request();
         let is_shared = || addresses.iter().any(|ip| self.ledger.holder_count(*ip) > 1);
         let is_adopted_with_key = before.is_none() && self.sharing_key.is_some() && is_shared();
         let shadowed = [ADDRESSES, SERVICE_GROUP].map(|equivalent| self.shadowed_digests(equivalent, before.as_ref()));
-        let record = RequestRecord {
+        RequestRecord {
             addresses: self.settled_digest(ADDRESSES, before.as_ref(), addresses),
             pool: self.settled_digest(SERVICE_GROUP, before.as_ref(), addresses),
             shadowed: shadowed.concat(),
             sharing: self.has_sharing_key() || is_adopted_with_key,
-        };
-
-        let message = serde_json::to_string(&record).ok()?;
-        let existing = record::conditions(self.service);
-        Some(record::updated_condition(
-            existing,
-            FOREIGN_REQUEST,
-            true,
-            "Recorded",
-            message,
-            now,
-        ))
+            ..RequestRecord::default()
+        }
     }
 
     /// The digest to record for the foreign counterpart of `equivalent`.
@@ -182,11 +172,11 @@ mod tests {
         let service = serde_json::from_value(service).unwrap();
 
         let addresses = [IpAddr::from([10, 0, 0, 1])];
-        let condition = ForeignRequest::new(&service, &Ledger::default()).record_condition(&addresses, Timestamp::MIN);
+        let record = ForeignRequest::new(&service, &Ledger::default()).record(&addresses);
         let expected = concat!(
             r#"{"addresses":"4d57d97850d6a2d1","pool":"094a367b026246fb","#,
             r#""shadowed":["187277ceb3e59218"],"sharing":true}"#,
         );
-        assert_eq!(condition.unwrap().message, expected);
+        assert_eq!(serde_json::to_string(&record).unwrap(), expected);
     }
 }

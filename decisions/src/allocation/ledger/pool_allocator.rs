@@ -104,6 +104,10 @@ pub struct PoolAllocator {
     excluded: IntervalSet,
     /// Excluded addresses that Services still hold.
     used_excluded: BTreeSet<u128>,
+    /// The excluded addresses that a reservation keeps for a Service.
+    reserved: BTreeSet<u128>,
+    /// How many of those are in use.
+    used_reserved: u64,
     /// Recently freed addresses: see [`super::resting`].
     resting: BTreeSet<u128>,
     /// The union of `unavailable` and `resting`, so that a search skips any number of resting addresses at once.
@@ -120,6 +124,8 @@ impl PoolAllocator {
             unavailable_count: 0,
             excluded: IntervalSet::default(),
             used_excluded: BTreeSet::new(),
+            reserved: BTreeSet::new(),
+            used_reserved: 0,
             resting: BTreeSet::new(),
             unavailable_or_resting: IntervalSet::default(),
             used: 0,
@@ -154,9 +160,24 @@ impl PoolAllocator {
         }
     }
 
-    /// Number of excluded addresses that are not in use, saturating at `u64::MAX`.
+    /// Number of excluded addresses that are not in use and have no reservation, saturating at `u64::MAX`.
     pub fn excluded_count(&self) -> u64 {
-        u64::try_from(self.unavailable_count.saturating_sub(self.used.into())).unwrap_or(u64::MAX)
+        let others = self.used + self.reserved_count();
+        u64::try_from(self.unavailable_count.saturating_sub(others.into())).unwrap_or(u64::MAX)
+    }
+
+    /// Number of addresses that have a reservation and are not in use.
+    pub(crate) fn reserved_count(&self) -> u64 {
+        self.reserved.len() as u64 - self.used_reserved
+    }
+
+    /// Excludes an address for good, because a reservation keeps it for a Service.
+    pub(crate) fn reserve(&mut self, ip: IpAddr) {
+        let n = ip_to_u128(ip);
+        if self.range.contains(ip) && self.reserved.insert(n) {
+            self.exclude(ip);
+            self.used_reserved += u64::from(self.used_excluded.contains(&n));
+        }
     }
 
     #[cfg(test)]
@@ -222,6 +243,7 @@ impl PoolAllocator {
         };
 
         self.used += u64::from(is_new);
+        self.used_reserved += u64::from(is_new && self.reserved.contains(&n));
         is_new
     }
 
@@ -238,6 +260,7 @@ impl PoolAllocator {
             self.make_available(n)
         };
         self.used -= u64::from(was_used);
+        self.used_reserved -= u64::from(was_used && self.reserved.contains(&n));
         was_used
     }
 
@@ -257,7 +280,8 @@ impl PoolAllocator {
     /// Undoes `PoolAllocator::exclude`.
     pub fn clear_exclusion(&mut self, ip: IpAddr) {
         let n = ip_to_u128(ip);
-        if self.range.contains(ip) && self.excluded.remove(n) && !self.used_excluded.remove(&n) {
+        let may_clear = self.range.contains(ip) && !self.reserved.contains(&n);
+        if may_clear && self.excluded.remove(n) && !self.used_excluded.remove(&n) {
             self.make_available(n);
         }
     }

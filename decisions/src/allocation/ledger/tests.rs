@@ -259,7 +259,7 @@ fn node_address_is_refused_and_revoked() {
         }),
     );
 
-    assert!(ledger.apply_reservations());
+    assert!(ledger.apply_reserved_addresses());
     assert_eq!(current_usage(&ledger), usage(1, 1, 2));
     assert_eq!(ledger.lowest_free_address("g", Family::V4), Some(ip("10.0.0.254")));
     assert_eq!(
@@ -277,7 +277,7 @@ fn node_address_is_refused_and_revoked() {
     ledger.release(&service_key("a"));
     assert_eq!(current_usage(&ledger), usage(0, 1, 3));
     ledger.reserved_mut().set_node("n", None);
-    assert!(ledger.apply_reservations());
+    assert!(ledger.apply_reserved_addresses());
     assert_eq!(current_usage(&ledger), usage(0, 3, 1));
 }
 

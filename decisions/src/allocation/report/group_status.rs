@@ -34,6 +34,9 @@ pub const NO_ROUTING_DAEMON: &str = "NoRoutingDaemon";
 /// Condition type that is set while a group's `nodeSelector` matches no node.
 pub const NO_NODE_SELECTED: &str = "NoNodeSelected";
 
+/// Condition type that is set while a reservation is invalid, or another Service has its address.
+pub const RESERVATIONS_UNMET: &str = "ReservationsUnmet";
+
 /// The maximum number of selected namespaces in `status.boundNamespaces`. Every agent receives each status update.
 pub const MAX_SELECTED_IN_STATUS: usize = 1024;
 
@@ -131,6 +134,41 @@ pub fn excluded_addresses_message(name: &str, ledger: &Ledger) -> Option<String>
     ))
 }
 
+/// Lists the reservations of a group that are invalid or blocked. `None` if there are none.
+pub fn unmet_reservations_message(name: &str, ledger: &Ledger) -> Option<String> {
+    let reservations = ledger.reservations();
+    let blocked = reservations.in_group(ledger.group(name)?).filter_map(|(ip, listed)| {
+        let (owner, later) = listed.split_first()?;
+        let holds = |service| ledger.addresses_of(service).contains(&ip);
+        if holds(owner) || ledger.holder_count(ip) == 0 {
+            if let Some(reason) = ledger.reserved().reason_to_refuse(ip, owner).filter(|_| !holds(owner)) {
+                return Some(format!("{ip} is reserved for {owner}, but it {reason}"));
+            }
+            let other = later.iter().find(|other| !holds(other))?;
+            return Some(format!(
+                "{ip} is reserved twice, so {other} can only share it with {owner}"
+            ));
+        }
+
+        let holder = ledger.services_holding(ip).find(|holder| !listed.contains(holder))?;
+        Some(format!(
+            "{ip} is reserved for {owner}, but {holder} has it and keeps it"
+        ))
+    });
+
+    let problems = reservations.faults(name).iter().cloned().chain(blocked);
+    let problems: Vec<String> = problems.take(message_parts::MAX_LISTED + 1).collect();
+    (!problems.is_empty()).then(|| message_parts::join_limited(&problems, "; "))
+}
+
+/// Says in which IP families a group's own pools have no free address. `None` if it has some in each.
+fn full_group_message(name: &str, group: &Group, ledger: &Ledger) -> Option<String> {
+    let has_family = |family: &Family| group.pools().iter().any(|pool| pool.range.family() == *family);
+    let families = [Family::V4, Family::V6].into_iter().filter(has_family);
+    let full = message_parts::join_all(families.filter(|family| ledger.usage(name, *family).free == 0), " or ");
+    (!full.is_empty()).then(|| format!("full: no {full} address is free"))
+}
+
 /// Builds a group's status. An invalid group reports no usage. Unchanged conditions keep their transition time from the
 /// `current` status.
 pub fn build_status(
@@ -172,7 +210,9 @@ pub fn build_status(
     };
 
     let excluded = excluded_addresses_message(name, ledger);
+    let reservations = unmet_reservations_message(name, ledger);
     let messages = [
+        (RESERVATIONS_UNMET, "InvalidOrInUse", reservations.clone()),
         (EXCLUDED_CONDITION, "NotForServices", excluded),
         (FOREIGN_HOSTS_CONDITION, "BudgetSpent", warnings.foreign_hosts),
         (OUT_OF_RANGE_CONDITION, "GroupEdited", warnings.out_of_range),
@@ -200,6 +240,8 @@ pub fn build_status(
         warnings.unreadable
     } else {
         problem
+            .or(reservations)
+            .or_else(|| full_group_message(name, group, ledger))
     };
 
     let [v4, v6] = [Family::V4, Family::V6].map(|family| ledger.usage(name, family));

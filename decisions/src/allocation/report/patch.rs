@@ -14,11 +14,11 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::allocation::decide::AddressGrant;
-use crate::allocation::foreign_request::ForeignRequest;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::nodes::announcements::announcement_reports;
 use crate::allocation::nodes::reports::{AnnouncementReports, NodeReports};
 use crate::allocation::request::last_addresses;
+use crate::allocation::service_request::record_condition;
 use crate::allocation::service_status::condition;
 use crate::allocation::service_status::condition::AllocatedCondition;
 use crate::allocation::service_status::ingress_ownership::foreign_entries;
@@ -62,7 +62,7 @@ pub fn status_patch(
     re_evaluated: bool,
     ctx: PatchContext<'_>,
 ) -> Option<Value> {
-    let foreign_request = ForeignRequest::new(service, ctx.ledger).record_condition(&grant.addresses, ctx.now);
+    let request_record = record_condition(service, ctx.ledger, &grant.addresses, ctx.now);
     let mut updates = vec![
         (condition::CONDITION_TYPE, Some(text.to_condition(service, ctx.now))),
         (class::SERVED, class::condition(service, ctx.namespace, ctx.now)),
@@ -92,7 +92,7 @@ pub fn status_patch(
             reported = Some(reports.announced);
         }
     }
-    updates.push((record::FOREIGN_REQUEST, foreign_request));
+    updates.push((record::FOREIGN_REQUEST, request_record));
     if let Some(reported) = reported.filter(|_| ctx.has_agents) {
         let condition = was_announced_condition(service, &reported, ctx.has_never_worked, ctx.ledger, ctx.now);
         updates.push((record::WAS_ANNOUNCED, condition));

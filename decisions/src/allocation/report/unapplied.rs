@@ -1,6 +1,6 @@
 //! Finds settings that don't match a Service's addresses, and explains how to apply them.
 //!
-//! A Service keeps its addresses until it requests different ones, so changing its group, labels, sharing key or
+//! A Service keeps its addresses until it requests different ones, so changing its labels, sharing key or
 //! `purelb.io/multi-pool` may have no effect. The Service's condition, its event and the kubectl plugin all show the
 //! explanation that this module builds.
 
@@ -19,6 +19,8 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts::{join_all, join_limited};
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::AddressRequest;
+use crate::allocation::service_request::group_edit::GroupAnnotation;
+use crate::allocation::service_request::reservation::ReservedRequest;
 use crate::lists::parse_valid;
 
 /// The settings of a Service that have no effect on its addresses.
@@ -41,14 +43,15 @@ impl UnappliedSettings {
             grant,
         };
         let foreign = ForeignRequest::new(service, ledger).describe_unapplied(request, grant);
-        // Skip these two checks if another load balancer's annotation hasn't been applied, because they don't take that
-        // annotation into account.
-        let implied = match foreign {
+        // The implied checks don't take an unapplied or removed annotation into account.
+        let mismatch = foreign.or_else(|| ctx.check_removed_group());
+        let implied = match mismatch {
             Some(_) => [None, None],
             None => [ctx.check_selected_groups(), ctx.check_surplus()],
         };
         let requested = [
-            foreign,
+            mismatch,
+            ReservedRequest::new(service, ledger).warning,
             ctx.check_named_groups(),
             ctx.check_multi_pool(),
             ctx.check_sharing_key(),
@@ -129,7 +132,7 @@ impl ComparedService<'_> {
             annotations::SERVICE_GROUP,
             join_limited(&request.groups, ", ")
         );
-        if !request.pinned.is_empty() {
+        if !request.pinned.is_empty() && !request.has_reserved_pins() {
             let advice = "change or remove purelb.io/addresses or spec.loadBalancerIP, which take precedence";
             return Some(format!("{start}. To move it, {advice}"));
         }
@@ -138,10 +141,37 @@ impl ComparedService<'_> {
             .groups
             .iter()
             .filter_map(|name| check_group(ledger, request, name).err());
+        let annotation = GroupAnnotation::new(self.service, ledger);
+        let is_edited = annotation.is_edited();
         Some(match refusals.next() {
+            Some(refusal) if is_edited => format!("{start}: {refusal}. The Service moves once that is corrected"),
+            None if is_edited && annotation.awaits_partners(request) => format!(
+                "{start}, because other Services share it. They move together once they all name that group. To move \
+                 only this one, give it another key in purelb.io/allow-shared-ip"
+            ),
+            None if is_edited => format!("{start}. It is released once the Service has its new addresses"),
             Some(refusal) => format!("{start}: {refusal}. Correct that, and then {}", self.next_step(ip)),
             None => format!("{start}. To move it, {}", self.next_step(ip)),
         })
+    }
+
+    /// Returns a message if `purelb.io/service-group` was removed, and the Service can't get its group without it.
+    fn check_removed_group(&self) -> Option<String> {
+        let Self { ledger, request, .. } = self;
+        let names_nothing = request.groups.is_empty() && request.pinned.is_empty();
+        if !names_nothing || !GroupAnnotation::new(self.service, ledger).is_removed() {
+            return None;
+        }
+
+        let groups = ledger.namespace_rules().group_names_for(request);
+        let (ip, origin) = self
+            .grouped_addresses()
+            .find(|(_, origin)| groups.iter().all(|name| name != origin))?;
+        Some(format!(
+            "{ip} of ServiceGroup {origin} stays, although {} was removed, and the Service can't get that group \
+             without it. Restore the annotation, or name another group there to move the Service",
+            annotations::SERVICE_GROUP
+        ))
     }
 
     /// Returns a message if the Service names no group, and has an address from a group that would no longer be

@@ -224,6 +224,7 @@ mod tests {
             used,
             holders: RedactedServices::visible_to(&service_key("a"), [&service_key("b")]).into(),
             excluded: 0,
+            reservations: 0,
             foreign_hosts: [].into(),
             lacks_consent: false,
         })

@@ -45,6 +45,11 @@ async fn check_upgrade(lab: &Lab, apply: &str) -> Result<()> {
     for name in ["purelb-test", "purelb-crds", "purelb:crds"] {
         ensure!(!applied.contains(name), "{applied}");
     }
+
+    let report = lab.run_plugin(["check"]).await?.stdout;
+    for leftover in ["PLB119 Service purelb-test", "PLB119 ClusterRoleBinding purelb:crds"] {
+        ensure!(report.contains(leftover), "{report}");
+    }
     Ok(())
 }
 

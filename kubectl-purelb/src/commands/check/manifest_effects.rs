@@ -18,7 +18,8 @@ use kube::ResourceExt;
 use crate::cluster::snapshot::ClusterSnapshot;
 use crate::cluster::subject::Subject;
 use crate::finding::{
-    self, CodeProperty, Finding, PLB301, PLB307, PLB410, PLB411, PLB412, PLB413, PLB416, PLB427, PLB429, Severity,
+    self, CodeProperty, Finding, PLB301, PLB307, PLB410, PLB411, PLB412, PLB413, PLB416, PLB427, PLB429, PLB504,
+    Severity,
 };
 use crate::view::ClusterView;
 
@@ -30,7 +31,7 @@ const UNKNOWN_LABELS_MESSAGE: &str =
 
 /// Updates the snapshot with the address changes that the files would cause.
 ///
-/// An existing Service moves to other addresses if a new static IP or `purelb.io/re-evaluate` requires that. A Service
+/// An existing Service moves to other addresses if a new static IP, group or `re-evaluate` requires that. A Service
 /// without an address gets one in the snapshot only if it comes from a group with `maxAddressesPerNamespace`. Those
 /// addresses then count towards the limit, so any further Services in the namespace are reported as pending.
 pub(crate) fn apply_requested_moves(cluster: &mut ClusterSnapshot) {
@@ -130,6 +131,39 @@ pub(crate) fn added_findings(before: &ClusterView<'_>, after: &ClusterView<'_>) 
         added.push(finding);
     }
     added
+}
+
+/// Suggests a reservation for each of `services` whose static IP another Service could get first.
+pub(crate) fn missing_reservations(view: &ClusterView<'_>, services: &BTreeSet<ServiceKey>) -> Vec<Finding> {
+    let ledger = &view.ledger;
+    let is_automatic = |name: &str| {
+        let serves = ledger.group(name).map(|group| &group.serves);
+        serves.is_some_and(|it| {
+            name == "default" || it.order.is_some() || it.selector.is_some() || it.is_for_namespaces()
+        })
+    };
+
+    let mut findings = Vec::new();
+    for request in services.iter().filter_map(|key| view.services.get(key)?.request()) {
+        let mut by_group: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for pin in &request.pinned {
+            let ip = ledger.complete_host_part(*pin).unwrap_or(*pin);
+            let group = ledger.group_of(ip).filter(|group| is_automatic(group));
+            if let Some(group) = group.filter(|_| ledger.reservations().owner_of(ip).is_none()) {
+                by_group.entry(group).or_default().push(format!("\"{pin}\""));
+            }
+        }
+
+        findings.extend(by_group.into_iter().map(|(group, addresses)| {
+            let (key, addresses) = (&request.service, addresses.join(", "));
+            let message = format!(
+                "another Service can get its static IP first. Add this to spec.reservations of ServiceGroup {group}: \
+                 {{service: {key}, addresses: [{addresses}]}}"
+            );
+            PLB504.finding(key, message)
+        }));
+    }
+    findings
 }
 
 /// Returns the findings that apply in any cluster. `view` contains only the files' objects.

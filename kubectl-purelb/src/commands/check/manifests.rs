@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::annotations::{FOREIGN_KEYS, KEY_PREFIX, LAST_ADDRESSES, MANAGED_KEYS};
-use crds::{LBNodeAgent, ServiceGroup, SlimService};
+use crds::{LBNodeAgent, ServiceGroup, ServiceKey, SlimService};
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -134,6 +134,17 @@ impl CheckedManifests {
         };
         self.checked_count += 1;
         self.findings.push(PLB501.finding(document_subject(document), error));
+    }
+
+    /// The keys of the Services. Those without a namespace go into `namespace`.
+    pub(crate) fn service_keys(&self, namespace: &str) -> BTreeSet<ServiceKey> {
+        let key = |service: &Service| {
+            ServiceKey::new(
+                service.metadata.namespace.as_deref().unwrap_or(namespace),
+                service.name_any(),
+            )
+        };
+        self.services.iter().map(key).collect()
     }
 
     /// The cluster as it would be after these objects are applied. Objects without a namespace go into `namespace`.

@@ -8,7 +8,7 @@ use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool, ServiceKey};
 use decisions::allocation::addresses::reserved::ReservedReason;
 use decisions::allocation::groups::validation::GroupValidity;
-use decisions::allocation::report::group_status::FOREIGN_HOSTS_CONDITION;
+use decisions::allocation::report::group_status::{FOREIGN_HOSTS_CONDITION, unmet_reservations_message};
 use decisions::diagnosis::groups::{is_on_link, no_daemon_message, no_subnet_message, unmatched_pool_message};
 use ipnet::IpNet;
 use kube::core::Selector;
@@ -16,10 +16,10 @@ use kube::core::Selector;
 use crate::cluster::snapshot::has_name;
 use crate::cluster::subject::Subject;
 use crate::finding::codes::{
-    PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310, PLB311, PLB312, PLB316,
+    PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310, PLB311, PLB312, PLB316, PLB317,
 };
 use crate::finding::model::Finding;
-use crate::output::render::{join_first, pluralize};
+use crate::output::render::{join_first, pluralize, text_if};
 use crate::view::ClusterView;
 
 const MAX_LISTED_ITEMS: usize = 4;
@@ -57,6 +57,8 @@ pub(crate) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
                 let outside = out_of_range.remove(name.as_str()).unwrap_or_default();
                 findings.extend(check_ranges(view, name, &outside, &subject));
                 findings.extend(check_exhaustion(view, name, group, &subject));
+                let unmet = unmet_reservations_message(name, &view.ledger);
+                findings.extend(unmet.map(|message| PLB317.finding(&subject, message)));
                 findings.extend(check_group_status(view, namespace, name, &subject));
             }
             GroupValidity::OutOfScope { .. } => {}
@@ -252,7 +254,7 @@ fn check_ranges(
     };
     let is_wholly_reserved = |family| {
         let usage = view.ledger.usage(name, family);
-        usage.used == 0 && usage.free == 0
+        usage.used == 0 && usage.free == 0 && view.ledger.unused_reservations(name, family) == 0
     };
     let reserved = view
         .ledger
@@ -302,10 +304,12 @@ fn check_exhaustion(view: &ClusterView<'_>, name: &str, group: &Group, subject: 
     let mut findings = Vec::new();
     for family in [Family::V4, Family::V6] {
         let usage = view.ledger.usage(name, family);
-        if usage.used > 0 && usage.free == 0 {
+        let reserved = view.ledger.unused_reservations(name, family);
+        if usage.used + reserved > 0 && usage.free == 0 {
             let message = format!(
-                "all {} {family} addresses of \"{name}\" are in use, so the next Service will wait. Add a range",
-                usage.used
+                "all {} {family} addresses of \"{name}\" are in use{}, so the next Service will wait. Add a range",
+                usage.used + reserved,
+                text_if(reserved > 0, " or reserved")
             );
             findings.push(PLB304.finding(subject, message));
         }

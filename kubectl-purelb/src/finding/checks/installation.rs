@@ -37,6 +37,7 @@ pub(crate) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let unreadable = cluster.parse_faults.iter();
     findings.extend(unreadable.map(|(subject, fault)| PLB110.finding(subject, fault.to_string())));
     findings.extend(check_lease(cluster));
+    findings.extend(check_leftover_hooks(cluster));
     findings.extend(cluster.pods.iter().filter_map(check_pod));
     if !cluster.has_agents() {
         let message = "no agents are installed, so another program must announce the addresses. That is not checked; \
@@ -320,6 +321,19 @@ fn check_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Opt
         ),
     };
     Some(PLB104.finding(Subject::node(name), message))
+}
+
+fn check_leftover_hooks(cluster: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
+    let message = format!(
+        "it is left over from the chart's hooks, which keep a VIP and an account that can create CRDs. Run: kubectl \
+         delete job,pod,service,serviceaccount,role,rolebinding,clusterrole,clusterrolebinding -n {} -l \
+         'app=purelb,component in (crds,test)'",
+        cluster.namespace
+    );
+    cluster
+        .leftover_hooks
+        .iter()
+        .map(move |subject| PLB119.finding(subject, &message))
 }
 
 /// Finds leftover permissions that only PureLB's agents needed. The permissions are reported only after all of PureLB's

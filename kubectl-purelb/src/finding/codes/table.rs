@@ -138,10 +138,10 @@ codes! {
          [refuses those outside the cluster](services.md#allow-only-some-clients)."
         "`kubectl get service -n NAMESPACE NAME -o yaml`"
         "If outside clients use that address, add their ranges to `loadBalancerSourceRanges` first.";
-    PLB119 Note [] "the permissions for PureLB's agents remain"
-        "They were needed only during the migration, and let any agent update the allocator's Lease."
-        "`kubectl get clusterrolebinding purelb:old-agents old-agents --ignore-not-found`"
-        "Run the last command of your [migration procedure](migrate.md#replace-purelb).";
+    PLB119 Note [] "temporary objects remain"
+        "The permissions for PureLB's agents, or the chart's hooks, are no longer needed."
+        "The message names them."
+        "Run the command in the message.";
     PLB120 Note [NotAnnounced] "a node no longer has an agent"
         "The DaemonSet's `nodeSelector`, affinity or tolerations now leave the node out. Its LBNode remains, so the \
          `PureLBAgentDown` alert fires."
@@ -423,6 +423,11 @@ codes! {
         "It lists a namespace that another group confines with `enforceNamespaces`."
         "`kubectl get servicegroups -n purelb -o wide`"
         "Remove that namespace from `default`, and create a second group for it.";
+    PLB317 Warning [] "a reservation has no effect"
+        [ListsRemarks]
+        "The entry is invalid, or another Service still has its address."
+        "`kubectl purelb pools GROUP --services`"
+        "Correct [the entry](allocation-reference.md#reservations), or move the other Service.";
 
     // A Service's request for addresses.
     PLB401 Error [NoPackets] "an annotation is misspelt"
@@ -519,8 +524,8 @@ codes! {
         "Remove the address from the field. The admission plugin `DenyServiceExternalIPs` rejects such Services.";
     PLB424 Warning [NoPackets] "a Service's addresses do not match its settings"
         [Fails(Allocation)]
-        "A Service keeps its addresses if you change its group or its sharing key. Settings such as \
-         `spec.externalIPs` do not add an address."
+        "A Service keeps its addresses if you remove its group or change its sharing key, or if it can't use its new \
+         group. Its own request overrides a reservation."
         "`kubectl purelb explain SERVICE`"
         "The message has the next step. See [changed Services](allocation-reference.md#changed-services).";
     PLB425 Note [] "a new Service would get different addresses"
@@ -674,4 +679,8 @@ codes! {
         "Bellwether does not read it, and `check -f` does not check it."
         "`kubectl purelb import -f FILE`"
         "[Convert](migrate.md) it, and check the result.";
+    PLB504 Note [] "a static IP has no reservation"
+        "Another Service can get the address first, because its group assigns addresses automatically."
+        "`kubectl purelb pools GROUP --services`"
+        "Add the [reservation](allocation.md#reserve-an-address) in the message.";
 }

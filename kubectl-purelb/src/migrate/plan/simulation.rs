@@ -6,10 +6,10 @@ use crds::annotations::{ADDRESSES, LOAD_BALANCER_CLASSES, RE_EVALUATE};
 use crds::service::ingress;
 use crds::{Announce, Family, ServiceKey};
 use decisions::allocation::decide::decide_addresses;
-use decisions::allocation::foreign_request::{read_claim, read_service};
 use decisions::allocation::ledger::{AddressClaim, Ledger};
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::request::ParsedService;
+use decisions::allocation::service_request::{read_claim, read_service};
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 
