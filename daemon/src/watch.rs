@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use self::interruptions::{report_interruptions, signal_accepted_watches};
+use self::interruptions::{is_idle_timeout, report_interruptions, signal_accepted_watches};
 use crate::api_request::ApiError;
 use crate::backoff::{Backoff, MAX_BACKOFF, MIN_BACKOFF};
 use crate::error_chain::describe_causes;
@@ -259,12 +259,16 @@ async fn forward_events<K, Input>(
                 }
 
                 was_stuck = may_depend_on_version(&error);
+                let was_idle = is_idle_timeout(&error);
                 let error = to_api_error(&error);
                 if !error.is_access_denied() || !backoff.is_failing() {
                     recheck_at = None;
                 }
                 let retry = backoff.record_failure(&error);
-                if retry.is_new_cause {
+                if was_idle {
+                    // An API server sends no bookmarks for a kind that doesn't change. If it is down, the list fails.
+                    tracing::debug!(resource, "watch idle, listing again");
+                } else if retry.is_new_cause {
                     tracing::warn!(resource, %error, "watch interrupted, will retry");
                 } else {
                     tracing::debug!(resource, %error, "watch still interrupted");
@@ -597,6 +601,41 @@ mod tests {
         }
 
         assert_eq!(versions.first(), Some(&900));
+    }
+
+    /// Counts the messages that the default log level shows.
+    struct LogCounter(Arc<AtomicUsize>);
+
+    impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for LogCounter {
+        fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
+            let is_shown = *event.metadata().level() <= tracing::Level::INFO;
+            self.0.fetch_add(usize::from(is_shown), Ordering::Relaxed);
+        }
+    }
+
+    #[tokio::test]
+    async fn idle_watch_logs_nothing_until_the_server_fails() {
+        use tracing_subscriber::layer::SubscriberExt as _;
+        const IDLE_PERIODS: usize = 3;
+
+        let messages = Arc::new(AtomicUsize::new(0));
+        // With only one subscriber, tracing would let the other tests' threads disable the messages for this one too.
+        let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+        let subscriber = tracing_subscriber::registry().with(LogCounter(messages.clone()));
+        let _default = tracing::subscriber::set_default(subscriber);
+        let (_events, requests) = watch_fake_server(|is_watch, number| match (is_watch, number) {
+            (true, _) => silent_response(),
+            (false, ..IDLE_PERIODS) => list_response(1),
+            (false, _) => FakeResponse::new(503, "shutting down"),
+        });
+
+        let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
+        while count(&messages) == 0 && count(&requests[0]) <= IDLE_PERIODS + 1 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        assert_eq!(count(&messages), 1);
+        assert_eq!(count(&requests[1]), IDLE_PERIODS, "an idle period was logged");
+        assert!(count(&requests[0]) > IDLE_PERIODS, "the last idle period was logged");
     }
 
     #[tokio::test]

@@ -63,6 +63,7 @@ mod ports;
 mod preemption;
 mod problem_reports;
 mod proxy_fallback;
+mod quiet_logs;
 mod readiness;
 mod restore;
 mod routing;

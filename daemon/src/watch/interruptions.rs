@@ -88,6 +88,6 @@ impl<Report: Fn(Option<&watcher::Error>)> InterruptionTracker<Report> {
     }
 }
 
-fn is_idle_timeout(error: &watcher::Error) -> bool {
+pub(super) fn is_idle_timeout(error: &watcher::Error) -> bool {
     matches!(error, watcher::Error::WatchError(status) if status.message == IDLE_WATCH_MESSAGE)
 }

@@ -515,11 +515,19 @@ impl ElectionParticipation {
             return;
         }
 
-        tracing::info!(
-            subnets = ?meta.subnets, unnumbered = ?meta.unnumbered_subnets,
-            starting = meta.is_starting, leaving = meta.is_leaving, drained = meta.is_drained,
-            "sending metadata to the members"
-        );
+        let role = |it: &NodeMeta| (it.is_starting, it.is_leaving, it.is_drained);
+        let has_same_subnets =
+            meta.subnets == self.meta.subnets && meta.unnumbered_subnets == self.meta.unnumbered_subnets;
+        if has_same_subnets && role(&meta) == role(&self.meta) {
+            // The other fields change routinely, and the modules that set them log what matters.
+            tracing::debug!(?meta, "updating the gossip metadata");
+        } else {
+            tracing::info!(
+                subnets = ?meta.subnets, unnumbered = ?meta.unnumbered_subnets,
+                starting = meta.is_starting, leaving = meta.is_leaving, drained = meta.is_drained,
+                "sending metadata to the members"
+            );
+        }
         self.meta.clone_from(&meta);
         let takes_part = !meta.is_leaving && !meta.keeps_addresses;
         effects.push(Effect::UpdateMeta(meta));
