@@ -60,6 +60,7 @@ use e2e::{
 };
 use k8s_openapi::api::events::v1::Event;
 use kube::api::{Api, ListParams};
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::fixtures::{
@@ -664,5 +665,24 @@ fn stopping_all_agents_is_reported() -> Result<()> {
             Ok(())
         })
         .await
+    })
+}
+
+#[test]
+fn lbnodeagent_with_only_bgp_counts_its_nodes() -> Result<()> {
+    let group = GroupManifest::remote("routed", "10.99.0.1-10.99.0.9", "10.99.0.0/24");
+    Lab::with_allocator(&group.to_string(), async |lab, _allocator| {
+        let node = &lab.node("m")?.name;
+        let object = |kind: &str, name: &str, spec: serde_json::Value| {
+            let metadata = json!({"name": name, "namespace": NAMESPACE});
+            json!({"apiVersion": "purelb.io/v2", "kind": kind, "metadata": metadata, "spec": spec})
+        };
+        let bgp = json!({"bgp": {"as": 64515, "neighbors": []}});
+        lab.apply(&object("LBNodeAgent", "bgp", bgp)).await?;
+        lab.apply(&object("LBNode", node, json!({}))).await?;
+        let report = json!({"configuration": "purelb/default", "routingDaemon": {"name": "BIRD"}});
+        lab.patch_status("lbnode", NAMESPACE, node, report).await?;
+
+        wait_for_field(&agent_field(lab, "bgp", "{.status.nodes}"), "1").await
     })
 }

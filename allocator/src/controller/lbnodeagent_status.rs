@@ -9,7 +9,7 @@ use crds::store::{ObjectKey, Store, StoreChange};
 use crds::{LBNodeAgent, LBNodeAgentStatus};
 use daemon::ApiError;
 use decisions::Uptime;
-use decisions::allocation::nodes::lbnodeagent_status::{AgentProblem, build_agent_status};
+use decisions::allocation::nodes::lbnodeagent_status::{AgentProblem, build_agent_status, select_bgp_configs};
 use decisions::allocation::report::readiness::{ObjectReadiness, not_ready_reason, ready_condition, strip_conditions};
 use kube::runtime::watcher;
 
@@ -65,9 +65,17 @@ impl AgentStatusWriter {
 
         let awaits_agents = nodes.wait_for_first_reports(ctx).is_some();
         let mut not_ready = Vec::new();
-        for (key, agent) in &self.store.objects().clone() {
-            let (mut status, problem) =
-                build_agent_status(agent, &ctx.config.namespace, nodes.labels(), nodes.agent_usage());
+        let objects = self.store.objects().clone();
+        let agents: Vec<&LBNodeAgent> = objects.values().map(AsRef::as_ref).collect();
+        let bgp_configs = select_bgp_configs(&agents, nodes.labels(), nodes.agent_usage());
+        for (key, agent) in &objects {
+            let (mut status, problem) = build_agent_status(
+                agent,
+                &ctx.config.namespace,
+                nodes.labels(),
+                nodes.agent_usage(),
+                &bgp_configs,
+            );
             status.problem = ctx.spec_fault(&self.store, key).or(status.problem);
             let mut readiness = self.decide_readiness(ctx, nodes, key, agent, problem.as_ref());
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::LBNodeAgent;
+use crds::bgp::BgpConfig;
 use crds::lbnodeagent::{
     AddressOptions, DUMMY_INTERFACE, HIDDEN_INTERFACE, LINK_NAME_ADVICE, LocalConfig, is_valid_link_name,
 };
@@ -196,6 +197,22 @@ pub(crate) fn select_agent_by<'a>(
     let tied = matching.filter(|(other, _, _)| *other == rank);
     ignored.extend(tied.map(|(_, _, agent)| (agent, ConfigError::Ignored(namespaced_name(best)))));
     (Some(best), ignored)
+}
+
+/// Selects the LBNodeAgent whose `spec.bgp` applies to a node. One with a matching `nodeSelector` takes precedence over
+/// one without a selector. Ties are broken by name.
+pub fn select_bgp_config<'a>(
+    agents: &[&'a LBNodeAgent],
+    labels: &BTreeMap<String, String>,
+) -> Option<(&'a LBNodeAgent, &'a BgpConfig)> {
+    let matching = agents.iter().filter_map(|agent| {
+        let bgp = agent.spec.bgp.as_ref()?;
+        let selector = agent.spec.selector().ok()?;
+        let is_match = selector.as_ref().is_none_or(|selector| selector.matches(labels));
+        is_match.then(|| ((selector.is_none(), agent.name_any()), (*agent, bgp)))
+    });
+    let (_, chosen) = matching.min_by(|(left, _), (right, _)| left.cmp(right))?;
+    Some(chosen)
 }
 
 impl NodeConfig {

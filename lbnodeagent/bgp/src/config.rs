@@ -25,10 +25,9 @@ use crds::bgp::{BgpConfig, BgpNeighbor, RemoteAs, SecretKey};
 use crds::lbnodeagent::{DUMMY_INTERFACE, LocalConfig, is_valid_link_name};
 use crds::problem::ProblemSource;
 use crds::{Family, LBNodeAgent};
-use decisions::placement::config::{self, NodeConfig};
+use decisions::placement::config::{self, NodeConfig, select_bgp_config};
 use decisions::placement::kernel::KernelSnapshot;
 use ipnet::IpNet;
-use kube::ResourceExt;
 use kube::core::SelectorExt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -313,22 +312,6 @@ fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: SessionInputs<'_>
 /// Whether the agent puts routed VIPs on the default dummy interface instead of the configured one.
 fn is_dummy_refused(local: &LocalConfig, node: &BgpNode, kernel: &KernelSnapshot) -> bool {
     NodeConfig::from_spec(local).is_ok_and(|mut it| it.replace_unusable_dummy(kernel, &node.internal_ips).is_some())
-}
-
-/// Selects the LBNodeAgent whose `spec.bgp` applies to a node. One with a matching `nodeSelector` takes precedence over
-/// one without a selector. Ties are broken by name.
-fn select_bgp_config<'a>(
-    agents: &[&'a LBNodeAgent],
-    labels: &BTreeMap<String, String>,
-) -> Option<(&'a LBNodeAgent, &'a BgpConfig)> {
-    let matching = agents.iter().filter_map(|agent| {
-        let bgp = agent.spec.bgp.as_ref()?;
-        let selector = agent.spec.selector().ok()?;
-        let is_match = selector.as_ref().is_none_or(|selector| selector.matches(labels));
-        is_match.then(|| ((selector.is_none(), agent.name_any()), (*agent, bgp)))
-    });
-    let (_, chosen) = matching.min_by(|(left, _), (right, _)| left.cmp(right))?;
-    Some(chosen)
 }
 
 /// Adds the settings in `bgp` to `plan`. `agent` is the LBNodeAgent's name, for use in messages.

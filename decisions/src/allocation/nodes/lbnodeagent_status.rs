@@ -12,6 +12,7 @@ use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 
 use crate::allocation::message_parts::{MAX_LISTED, join_limited};
+use crate::placement::config::{namespaced_name, select_bgp_config};
 
 pub type NodeLabels = BTreeMap<String, String>;
 
@@ -74,12 +75,28 @@ pub struct AgentProblem {
     pub warning: Option<Notice>,
 }
 
-/// Builds an LBNodeAgent's status without its conditions, and returns its problem.
+/// Returns the LBNodeAgent that configures each node's routing daemon, by node name. The nodes don't report it.
+pub fn select_bgp_configs(
+    agents: &[&LBNodeAgent],
+    nodes: &BTreeMap<String, NodeLabels>,
+    usages: &BTreeMap<String, AgentConfigReport>,
+) -> BTreeMap<String, String> {
+    let routing = usages.iter().filter(|(_, usage)| usage.has_routing_daemon);
+    let selected = routing.filter_map(|(node, _)| {
+        let (agent, _) = select_bgp_config(agents, nodes.get(node)?)?;
+        Some((node.clone(), namespaced_name(agent)))
+    });
+    selected.collect()
+}
+
+/// Builds an LBNodeAgent's status without its conditions, and returns its problem. `bgp_configs` is the result of
+/// [`select_bgp_configs`].
 pub fn build_agent_status(
     agent: &LBNodeAgent,
     install_namespace: &str,
     nodes: &BTreeMap<String, NodeLabels>,
     usages: &BTreeMap<String, AgentConfigReport>,
+    bgp_configs: &BTreeMap<String, String>,
 ) -> (LBNodeAgentStatus, Option<AgentProblem>) {
     let namespace = agent.namespace().unwrap_or_default();
     let name = agent.name_any();
@@ -110,9 +127,11 @@ pub fn build_agent_status(
     let interfaces: BTreeSet<&String> = users.values().flat_map(|usage| &usage.interfaces).collect();
     let interfaces: Vec<String> = interfaces.into_iter().take(MAX_LISTED).cloned().collect();
     let problem = find_problem(agent, &full_name, nodes, usages, &users);
+    let bgp_users = bgp_configs.iter().filter(|(_, config)| **config == full_name);
+    let node_count = users.len() + bgp_users.filter(|(node, _)| !users.contains_key(node)).count();
 
     let status = LBNodeAgentStatus {
-        nodes: i64::try_from(users.len()).unwrap_or(i64::MAX),
+        nodes: i64::try_from(node_count).unwrap_or(i64::MAX),
         interfaces: (!interfaces.is_empty()).then_some(interfaces),
         problem: problem.as_ref().map(|problem| problem.message.clone()),
         ..LBNodeAgentStatus::default()

@@ -123,7 +123,13 @@ fn status_counts_nodes_and_names_problem() {
             None,
         ),
     ] {
-        let (status, found) = build_agent_status(&lbnodeagent(namespace, &spec), "purelb", &nodes, &usages);
+        let (status, found) = build_agent_status(
+            &lbnodeagent(namespace, &spec),
+            "purelb",
+            &nodes,
+            &usages,
+            &BTreeMap::new(),
+        );
 
         let problem = status.problem.unwrap_or_default();
         assert_eq!(problem, expected, "{name}");
@@ -155,6 +161,7 @@ fn invalid_or_empty_spec_applies_nowhere() {
             "purelb",
             &labels_by_node(),
             &reports_by_node(&[]),
+            &BTreeMap::new(),
         );
 
         let problem = status.problem.unwrap_or_default();
@@ -174,9 +181,43 @@ fn wrong_namespace_event_has_move_command() {
         "purelb",
         &BTreeMap::new(),
         &BTreeMap::new(),
+        &BTreeMap::new(),
     );
 
     let command =
         "kubectl get lbnodeagent a -n web -o yaml | sed 's/namespace: web/namespace: purelb/' | kubectl apply -f -";
     assert!(problem.unwrap().warning.unwrap().message.ends_with(command));
+}
+
+#[test]
+fn nodes_with_a_routing_daemon_count_for_their_bgp_config() {
+    let named = |name: &str, spec: Value| {
+        let mut agent = lbnodeagent("purelb", &spec);
+        agent.metadata.name = Some(name.to_owned());
+        agent
+    };
+    let bgp = json!({"as": 64515});
+    let all = named("all", json!({"bgp": bgp}));
+    let rack = named(
+        "rack",
+        json!({"bgp": bgp, "local": {}, "nodeSelector": {"matchLabels": {"name": "n1"}}}),
+    );
+    let routing = |configuration| AgentConfigReport {
+        has_routing_daemon: true,
+        ..config_report(configuration, None)
+    };
+    let nodes = labels_by_node();
+    let usages = reports_by_node(&[
+        ("n1", routing("purelb/rack")),
+        ("n2", routing("purelb/default")),
+        ("n3", config_report("purelb/default", None)),
+    ]);
+
+    let bgp_configs = select_bgp_configs(&[&all, &rack], &nodes, &usages);
+    let count = |agent| {
+        build_agent_status(agent, "purelb", &nodes, &usages, &bgp_configs)
+            .0
+            .nodes
+    };
+    assert_eq!([count(&all), count(&rack)], [1, 1]);
 }
