@@ -64,7 +64,8 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::fixtures::{
-    KUBE_PROXY_CHAIN, KubectlQuery, LONG_TIMEOUT, exclude_node, include_node, merge_patch, wait_for_takeover,
+    KUBE_PROXY_CHAIN, KubectlQuery, LONG_TIMEOUT, apply_with_retries, exclude_node, include_node, merge_patch,
+    wait_for_takeover,
 };
 
 const PROBLEM: &str = "{.status.problem}";
@@ -684,5 +685,25 @@ fn lbnodeagent_with_only_bgp_counts_its_nodes() -> Result<()> {
         lab.patch_status("lbnode", NAMESPACE, node, report).await?;
 
         wait_for_field(&agent_field(lab, "bgp", "{.status.nodes}"), "1").await
+    })
+}
+
+#[test]
+fn event_names_a_misspelt_interface() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        lab.install().await?;
+        let _product = lab.start_product().await?;
+        let created = Instant::now();
+        let group = GroupManifest::local("dmz", "192.168.56.10-192.168.56.19", "192.168.56.0/24");
+        let objects = join_manifests(&[
+            &group.local_field("interface", "eth0.65"),
+            &ServiceManifest::new("public").group("dmz"),
+        ]);
+        apply_with_retries(&lab, &objects, LONG_TIMEOUT).await?;
+
+        let fragments = ["no node has an interface \"eth0.65\"", "Correct spec.local.interface"];
+        wait_for_event(&lab, created, ("Service", "public"), "NotAnnounced", &fragments)
+            .await
+            .map(drop)
     })
 }

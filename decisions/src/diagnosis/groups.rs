@@ -20,10 +20,7 @@ pub fn is_on_link(pool: &Pool, subnets: impl IntoIterator<Item = IpNet>) -> bool
 pub fn no_subnet_message(group: &Group, addresses: impl Display, subnet: IpNet, node_subnets: &str) -> String {
     let instead = describe_node_subnets(node_subnets);
     let cause_and_advice = match &group.interface {
-        Some(interface) => format!(
-            "an interface \"{interface}\" that is up. Correct spec.local.interface, or create the interface on the \
-             nodes"
-        ),
+        Some(interface) => describe_missing_interface(interface),
         None if group.following.prefix.map(IpNet::V6) == Some(subnet) => format!(
             "that prefix; {instead}. Check that the router still advertises a prefix, and that the nodes have the \
              sysctl accept_ra=2, because forwarding turns accept_ra=1 off"
@@ -34,6 +31,13 @@ pub fn no_subnet_message(group: &Group, addresses: impl Display, subnet: IpNet, 
         ),
     };
     format!("the VIPs in {addresses} are not announced, because no node has {cause_and_advice}")
+}
+
+/// Completes the sentence "no node has …" for a group that sets `interface`.
+pub fn describe_missing_interface(interface: &str) -> String {
+    format!(
+        "an interface \"{interface}\" that is up. Correct spec.local.interface, or create the interface on the nodes"
+    )
 }
 
 /// Describes a remote group in a cluster without a routing daemon.

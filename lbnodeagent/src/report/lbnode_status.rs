@@ -452,10 +452,7 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
              accept_ra=2, because forwarding turns accept_ra=1 off"
         );
     }
-    if plan::VipPolicy::of(input.groups, input.services, ip)
-        .group_name()
-        .is_some()
-    {
+    if let Some(name) = plan::VipPolicy::of(input.groups, input.services, ip).group_name() {
         // This node doesn't know which subnets the other excluded nodes are in.
         let exclusion = if input.is_excluded() {
             ". If a node in that subnet is excluded, remove its label \
@@ -463,6 +460,11 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
         } else {
             ""
         };
+        let interface = input.groups.get(name).and_then(|group| group.interface.as_deref());
+        if let Some(interface) = interface.filter(|interface| *interface != "default") {
+            let missing = decisions::diagnosis::groups::describe_missing_interface(interface);
+            return format!("it is in ServiceGroup {name}, and no node has {missing}{exclusion}");
+        }
         return format!(
             "{cause}, and ServiceGroup {} is local. Correct the pool, set spec.local.interface in the group to the \
              nodes' interface in that network, or make the group remote{exclusion}",
