@@ -105,9 +105,11 @@ async fn wait_for_verdict(lab: &Lab, arguments: &str, observed: &str, step: &str
         async || {
             let output = lab.run_plugin(format!("explain {arguments}").split(' ')).await?;
             let mut lines = output.stdout.lines();
-            let is_right = [observed, step]
-                .iter()
-                .all(|text| lines.next().is_some_and(|line| line.contains(text)));
+            let is_right = [observed, step].iter().all(|text| {
+                lines
+                    .next()
+                    .is_some_and(|line| line.contains(text) && line.is_empty() == text.is_empty())
+            });
             if !is_right {
                 sleep(Duration::from_secs(2)).await;
             }
@@ -143,7 +145,7 @@ async fn check_healthy_services(site: &DsrFixture<'_>) -> Result<()> {
 
     for (name, observed, step) in [
         ("syslog", "sent no replies", "one-way"),
-        ("lossy", "were answered", "MTU"),
+        ("lossy", "were answered", ""),
         ("ranges", "got no reply", "loadBalancerSourceRanges"),
         ("scanned", "got no reply", "NetworkPolicy"),
         ("scanned-remote", "got no reply", "NetworkPolicy"),

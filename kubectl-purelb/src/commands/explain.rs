@@ -260,7 +260,10 @@ fn is_fatal(finding: &Finding, managed: &ServiceView<'_>) -> bool {
 
 impl Explanation {
     fn with_summary(mut self, summary: Summary, is_healthy: bool) -> Self {
-        let to_sentence = |text: String| sanitize_line(&text).into_owned() + &text_if(!text.ends_with(['.', '?']), ".");
+        let to_sentence = |text: String| {
+            let needs_stop = !text.is_empty() && !text.ends_with(['.', '?']);
+            sanitize_line(&text).into_owned() + &text_if(needs_stop, ".")
+        };
         [self.headline, self.next_step] = [summary.headline, summary.next_step].map(to_sentence);
         self.also = summary.also.map(to_sentence);
         (self.health, self.is_healthy) = (summary.health, is_healthy);
@@ -884,6 +887,8 @@ fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
     let mut text = style.paragraph(2, &style.paint(color, &sanitize_line(&explanation.headline)));
     if !explanation.next_step.is_empty() {
         text += &style.paragraph(2, &explanation.next_step);
+    }
+    if !explanation.next_step.is_empty() || explanation.symptom.is_some() {
         text.extend(explanation.also.iter().map(|also| style.paragraph(2, also)));
         text.push('\n');
     }

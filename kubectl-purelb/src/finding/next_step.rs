@@ -15,7 +15,7 @@ use crate::view::{AgentLiveness, AssignedVip, ClusterView, Symptom};
 /// How long a router may keep sending to a VIP's former node, if it has missed the gratuitous ARP.
 const STALE_NEIGHBOR_SECONDS: i64 = 300;
 
-/// The Service's health, and the next step.
+/// The Service's health, and the next step. The step is empty if the Service works.
 pub(crate) fn step_for_symptom(diagnosis: &Diagnosis<'_>) -> (Health, String) {
     let &Diagnosis { view, key, managed, .. } = diagnosis;
     let port = &diagnosis.port;
@@ -80,9 +80,9 @@ pub(super) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &Port
         }
         Verdict::NoReply => after_no_reply(view, key, service, port),
         Verdict::Unacknowledged => after_lost_replies(port, &managed.vips),
-        Verdict::Answered => after_answers(port, view.idle_family(key)),
+        Verdict::Answered => after_answers(view.idle_family(key)),
         _ if port.counts.is_zero() => without_packets(view, key, &managed.vips),
-        _ => "Long-lived connections look like this. If new clients fail, check their address and port".to_owned(),
+        _ => "Long-lived connections look like this".to_owned(),
     };
     mention_latest_attempts(port, step)
 }
@@ -175,18 +175,11 @@ fn after_lost_replies(port: &PortVerdict<'_>, vips: &[AssignedVip]) -> String {
     step.to_owned()
 }
 
-fn after_answers(port: &PortVerdict<'_>, idle_family: Option<Family>) -> String {
-    if port.protocol != "TCP" {
-        return "Replies don't show that every client gets one. If some fail, check which networks the application \
-                answers, and firewalls on the way"
-            .to_owned();
-    }
-
-    let family = idle_family.map(|family| format!(" over {family}")).unwrap_or_default();
-    format!(
-        "A client that can't connect{family} isn't reaching the cluster: check firewalls and routes on its way. If it \
-         connects and then hangs or is reset, check the MTU and the application"
-    )
+/// A Service that serves its clients needs no next step, unless one of its IP families has none.
+fn after_answers(idle_family: Option<Family>) -> String {
+    let step =
+        idle_family.map(|family| format!("If you expect {family} clients, check firewalls and routes on their way"));
+    step.unwrap_or_default()
 }
 
 fn without_packets(view: &ClusterView<'_>, key: &ServiceKey, vips: &[AssignedVip]) -> String {

@@ -166,13 +166,6 @@ fn step_fits_the_counted_evidence() {
     assert!(first_two_lines(&cluster).contains("Only 53/TCP is open (no UDP)"));
 
     for (protocol, counts, parts, health) in [
-        ("TCP", [60, 60, 0], ["isn't reaching the cluster", "MTU"], "healthy"),
-        (
-            "UDP",
-            [213, 0, 0],
-            ["213 new flows, received 600 kB", "every client"],
-            "unknown",
-        ),
         ("TCP", [5, 15, 0], ["didn't acknowledge", "gone offline"], "unknown"),
         ("TCP", [60, 40, 0], ["got no reply", "client and node IPs"], "degraded"),
     ] {
@@ -180,6 +173,21 @@ fn step_fits_the_counted_evidence() {
         add_traffic(&mut cluster, "a", counts).protocol = protocol.to_owned();
         let text = first_two_lines(&cluster);
         assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+        assert_eq!(health_of_web(&cluster)[0], health, "{text}");
+    }
+}
+
+#[test]
+fn working_service_gets_no_advice() {
+    for (protocol, counts, observed, health) in [
+        ("TCP", [60, 60, 0], "were answered", "healthy"),
+        ("UDP", [213, 0, 0], "213 new flows, received 600 kB", "unknown"),
+    ] {
+        let mut cluster = with_counters(healthy_cluster());
+        add_traffic(&mut cluster, "a", counts).protocol = protocol.to_owned();
+        let text = explain_web(&cluster);
+        assert!(first_two_lines(&cluster).contains(observed), "{text}");
+        assert_eq!(second_line(&text), "", "{text}");
         assert_eq!(health_of_web(&cluster)[0], health, "{text}");
     }
 }

@@ -1345,7 +1345,7 @@ function explanationView(item) {
     "article",
     {},
     el("p", { class: `headline ${HEALTH_CLASSES[item.health]}` }, item.headline),
-    el("p", { class: "said" }, item.nextStep),
+    item.nextStep ? el("p", { class: "said" }, item.nextStep) : null,
     item.also ? el("p", { class: "said" }, item.also) : null,
     steps.length ? el("div", { class: "steps", role: "list", "aria-label": "from request to traffic" }, steps) : null,
     rankFindings(item).map((finding) =>
