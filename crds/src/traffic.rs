@@ -12,6 +12,11 @@ use crate::Family;
 
 /// How often an agent reads its counters.
 pub const READ_INTERVAL: Duration = Duration::from_secs(5);
+/// How long an agent remembers a [`PortOutcome`].
+pub const OUTCOME_LIFETIME: Duration = Duration::from_hours(1);
+/// The overview commands ignore failures if a minute had fewer attempts than this, because they may come from a port
+/// scanner.
+pub const MIN_ATTEMPTS: u64 = 20;
 
 /// Recent traffic on one node.
 #[skip_serializing_none]
@@ -28,6 +33,25 @@ pub struct Traffic {
     pub last_interval_seconds: f64,
     /// Service ports that had traffic in the last minute.
     pub ports: Vec<PortTraffic>,
+    /// TCP ports that answered or refused a connection in the last hour.
+    pub outcomes: Vec<PortOutcome>,
+}
+
+/// How the latest connection attempts to a Service's TCP port ended.
+#[skip_serializing_none]
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PortOutcome {
+    /// Service, as `namespace/name`.
+    pub service: String,
+    /// Port number.
+    pub port: u16,
+    /// Seconds since the port last answered an attempt.
+    pub answered_seconds_ago: Option<u64>,
+    /// The attempts that were refused in one minute since then. A minute with only a few doesn't replace a worse one.
+    pub refused: u64,
+    /// Seconds since that minute ended.
+    pub refused_seconds_ago: Option<u64>,
 }
 
 /// Traffic of a Service port, summed over its VIPs.

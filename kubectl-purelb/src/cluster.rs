@@ -10,6 +10,7 @@ pub mod kubeconfig;
 pub mod network_plugins;
 pub mod network_policies;
 pub mod purelb_additions;
+pub(crate) mod refusals;
 pub(crate) mod service_reader;
 pub mod snapshot;
 pub(crate) mod snapshot_reader;

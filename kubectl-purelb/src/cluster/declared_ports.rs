@@ -11,8 +11,6 @@ use k8s_openapi::api::core::v1::Pod;
 pub struct DeclaredPorts {
     /// The container ports of a sample of the Service's Pods, such as `80/TCP`.
     pub ports: BTreeSet<String>,
-    /// The Service's TCP ports that have refused connections, and answered none since.
-    pub refused: BTreeSet<i32>,
 }
 
 impl DeclaredPorts {
@@ -24,7 +22,6 @@ impl DeclaredPorts {
             ports: ports
                 .map(|port| describe_port(port.container_port, port.protocol.as_deref()))
                 .collect(),
-            refused: BTreeSet::new(),
         }
     }
 }

@@ -1,25 +1,33 @@
 //! Adds the data that `explain` needs to a snapshot. If the user may not read the whole cluster, it builds a snapshot
 //! from the Service's namespace instead.
 
+use std::cmp::Reverse;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use crds::event::{ALLOCATOR, LBNODEAGENT};
 use crds::service::ingress;
 use crds::{Parsed, ServiceKey, SlimService};
+use futures::future::join_all as join_futures;
 use k8s_openapi::api::core::v1::{self as core, Pod, Service, ServiceSpec};
 use k8s_openapi::api::events::v1::{Event, EventSeries};
 use kube::Client;
 use kube::api::{Api, ListParams};
+use tokio::time::timeout;
 
 use super::api_client::{get_object, is_forbidden_listing, list_objects, server_time};
 use super::declared_ports::DeclaredPorts;
 use super::network_policies::PolicyNamespace;
+use super::refusals::find_refusals;
 use super::snapshot::{ClusterSnapshot, FailedRead, parse_service_target};
-use crate::output::render::{describe_causes, join_all};
+use crate::output::render::{describe_causes, join_all, pluralize};
 
 /// A Service's Pods are mostly alike, so a sample shows their ports and labels.
 const MAX_SELECTED_PODS: u32 = 50;
+/// The number of Services whose declared ports are read at once, with two requests each.
+pub(crate) const MAX_PORT_READS: usize = 16;
+const PORT_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn complete_snapshot(
     client: &Client,
@@ -33,17 +41,56 @@ pub(crate) async fn complete_snapshot(
         other => other?,
     };
 
-    let explained = cluster.services.iter().filter_map(|service| {
-        let key = ServiceKey::of(service);
-        let has_ip = ip.is_some_and(|ip| ingress(service).contains(&ip));
-        (key == wanted || key.to_string() == target || has_ip).then_some(key)
-    });
-    for key in explained.collect::<Vec<_>>() {
+    for key in explained_services(&cluster, target, namespace) {
         Box::pin(add_service_details(client, &mut cluster, key)).await;
     }
     cluster.failed_reads.sort();
     cluster.failed_reads.dedup();
     Ok(cluster)
+}
+
+/// The Services that `explain` shows for an address or a name.
+pub(crate) fn explained_services(cluster: &ClusterSnapshot, target: &str, namespace: &str) -> Vec<ServiceKey> {
+    let (wanted, ip) = (parse_service_target(target, namespace), target.parse::<IpAddr>().ok());
+    let explained = cluster.services.iter().filter_map(|service| {
+        let key = ServiceKey::of(service);
+        let has_ip = ip.is_some_and(|ip| ingress(service).contains(&ip));
+        (key == wanted || key.to_string() == target || has_ip).then_some(key)
+    });
+    explained.collect()
+}
+
+/// Adds the declared ports of the Services that refuse their clients. A healthy cluster needs no request for that.
+pub(super) async fn add_ports_of_refusing_services(client: &Client, cluster: &mut ClusterSnapshot) {
+    let mut refusing: Vec<_> = find_refusals(&cluster.program_states).into_iter().collect();
+    refusing.sort_by_key(|(_, refusals)| Reverse(refusals.by_port.values().copied().max()));
+
+    let reads = refusing.iter().take(MAX_PORT_READS);
+    let results = join_futures(reads.map(|(key, _)| read_declared_ports(client, key))).await;
+    let keys = refusing.iter().map(|(key, _)| key.clone());
+    cluster.declared_ports = keys.zip(results).filter_map(|(key, it)| Some((key, it?))).collect();
+    record_unread_ports(cluster, refusing.len());
+}
+
+/// Lists the Services that lack declared ports as not checked. `wanted` is the number that should have them.
+pub(crate) fn record_unread_ports(cluster: &mut ClusterSnapshot, wanted: usize) {
+    let unread = wanted.saturating_sub(cluster.declared_ports.len());
+    if unread > 0 {
+        cluster.failed_reads.push(FailedRead {
+            resource: "targetPorts".to_owned(),
+            reason: format!("the Pods of {} haven't been read", pluralize(unread, "Service")),
+        });
+    }
+}
+
+/// Returns `None` if the Service or its Pods can't be read.
+pub(crate) async fn read_declared_ports(client: &Client, key: &ServiceKey) -> Option<DeclaredPorts> {
+    let read = async {
+        let spec = read_spec(client, key).await?;
+        let pods = read_selected_pods(client, &key.namespace, &spec).await.ok()?;
+        Some(DeclaredPorts::from_pods(&pods))
+    };
+    timeout(PORT_READ_TIMEOUT, Box::pin(read)).await.ok()?
 }
 
 async fn add_service_details(client: &Client, cluster: &mut ClusterSnapshot, key: ServiceKey) {
@@ -66,7 +113,7 @@ async fn add_service_details(client: &Client, cluster: &mut ClusterSnapshot, key
 }
 
 /// Reads a Service's complete spec with a list request, because the plugin's role has no `get` for Services.
-pub(crate) async fn read_spec(client: &Client, key: &ServiceKey) -> Option<ServiceSpec> {
+async fn read_spec(client: &Client, key: &ServiceKey) -> Option<ServiceSpec> {
     let by_name = ListParams::default().fields(&format!("metadata.name={}", key.name));
     let services = list_objects::<Service>(Api::namespaced(client.clone(), &key.namespace), &by_name).await;
     services.ok()?.pop()?.spec
@@ -89,7 +136,7 @@ async fn read_events(client: &Client, key: &ServiceKey, uses_core_group: bool) -
 }
 
 /// Reads a sample of the running Pods that a Service selects.
-pub(crate) async fn read_selected_pods(client: &Client, namespace: &str, spec: &ServiceSpec) -> kube::Result<Vec<Pod>> {
+async fn read_selected_pods(client: &Client, namespace: &str, spec: &ServiceSpec) -> kube::Result<Vec<Pod>> {
     let labels = spec.selector.iter().flatten();
     let selector = join_all(labels.map(|(name, value)| format!("{name}={value}")), ",");
     if selector.is_empty() {

@@ -48,7 +48,8 @@ pub struct ClusterSnapshot {
     /// A sample of the running Pods of the Services that `explain` shows. The Pods are read only for users who may not
     /// read the traffic counters.
     pub selected_pods: BTreeMap<ServiceKey, Vec<Pod>>,
-    /// The ports that a Service's Pods declare. Only `explain` and the dashboards read them.
+    /// The ports that a Service's Pods declare. `explain` and the dashboards read them, and the other commands
+    /// only for Services that refuse their clients.
     pub declared_ports: BTreeMap<ServiceKey, DeclaredPorts>,
     /// The EndpointSlices, with only the fields that the agents read.
     pub slices: Vec<endpoint_slice::SlimEndpointSlice>,

@@ -223,8 +223,8 @@ impl VipRow {
     }
 
     /// Sets the row's health and state from its traffic and findings. If some connections failed, but too few to be
-    /// conclusive, or if no Pod declares a `targetPort`, the row stays healthy and its state is "announced" instead of
-    /// "ok".
+    /// conclusive, if no Pod declares a TCP `targetPort`, or if the endpoints are unknown, the row stays healthy and
+    /// its state is "announced" instead of "ok".
     fn set_verdict(&mut self, view: &ClusterView<'_>, keys: &[&ServiceKey], ip: IpAddr) {
         let ports: Vec<_> = keys
             .iter()
@@ -232,7 +232,10 @@ impl VipRow {
             .collect();
         self.symptom = keys.iter().zip(&ports).map(|(key, port)| view.symptom(key, port)).min();
         let is_suspect = ports.iter().any(PortVerdict::is_suspect)
-            || keys.iter().any(|key| view.undeclared_target_port(key).is_some());
+            || keys
+                .iter()
+                .any(|key| view.undeclared_target_port(key).is_some_and(|it| it.is_tcp))
+            || !view.cluster.was_read("endpointslices");
         let port = ports.into_iter().max_by_key(PortVerdict::rank).unwrap_or_default();
         self.failed_percent = port.shown_percent();
         let services = keys.iter().filter_map(|key| view.services.get_key_value(*key));

@@ -10,15 +10,15 @@ use crds::store::resource_version;
 use decisions::endpoint_slice::CachedSlice;
 use futures::future::join_all;
 use kube::{Client, ResourceExt};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::cluster::declared_ports::DeclaredPorts;
-use crate::cluster::service_reader::{read_selected_pods, read_spec};
+use crate::cluster::refusals::find_refusals;
+use crate::cluster::service_reader::{MAX_PORT_READS, read_declared_ports, record_unread_ports};
 use crate::cluster::snapshot::ClusterSnapshot;
 
-/// The number of Services whose Pods one refresh reads, with two requests each.
-const MAX_READS_PER_REFRESH: usize = 16;
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// How soon a failed read is repeated. A missing permission must not cause requests at each refresh.
+const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Keeps the declared ports of all LoadBalancer Services for a dashboard. It reads a Service's Pods again only when its
 /// EndpointSlices have changed.
@@ -29,28 +29,42 @@ pub(crate) struct DeclaredPortsCache {
 
 #[derive(Debug)]
 struct CacheEntry {
-    declared: DeclaredPorts,
+    /// `None` if the read failed.
+    declared: Option<DeclaredPorts>,
     slice_version: u64,
     read_at: Instant,
 }
 
+impl CacheEntry {
+    fn is_outdated(&self, slice_version: u64) -> bool {
+        self.slice_version != slice_version || self.declared.is_none() && self.read_at.elapsed() > RETRY_INTERVAL
+    }
+}
+
 impl DeclaredPortsCache {
-    /// Reads the Pods of some new or changed Services, and adds all known ports to the snapshot.
-    pub(crate) async fn add_to_snapshot(&mut self, client: &Client, cluster: &mut ClusterSnapshot) {
+    /// Reads the Pods of some new or changed Services, and adds all known ports to the snapshot. The `explained`
+    /// Services come first, and then those that refuse their clients.
+    pub(crate) async fn add_to_snapshot(
+        &mut self,
+        client: &Client,
+        cluster: &mut ClusterSnapshot,
+        explained: &[ServiceKey],
+    ) {
         let versions = slice_versions(cluster);
+        let service_count = versions.len();
         self.entries.retain(|key, _| versions.contains_key(key));
 
+        let refusals = find_refusals(&cluster.program_states);
         let mut outdated: Vec<_> = versions.into_iter().collect();
-        outdated.retain(|(key, version)| self.entries.get(key).is_none_or(|it| it.slice_version != *version));
-        outdated.sort_by_key(|(key, _)| self.entries.get(key).map(|entry| entry.read_at));
-        outdated.truncate(MAX_READS_PER_REFRESH);
+        outdated.retain(|(key, version)| self.entries.get(key).is_none_or(|it| it.is_outdated(*version)));
+        outdated.sort_by_cached_key(|(key, _)| {
+            let read_at = self.entries.get(key).map(|entry| entry.read_at);
+            (!explained.contains(key), !refusals.contains_key(key), read_at)
+        });
+        outdated.truncate(MAX_PORT_READS);
 
-        let reads = outdated
-            .iter()
-            .map(|(key, _)| timeout(READ_TIMEOUT, read_ports(client, key)));
-        let results = join_all(reads).await;
+        let results = join_all(outdated.iter().map(|(key, _)| read_declared_ports(client, key))).await;
         for ((key, slice_version), declared) in outdated.into_iter().zip(results) {
-            let Ok(declared) = declared else { continue };
             let entry = CacheEntry {
                 declared,
                 slice_version,
@@ -59,32 +73,10 @@ impl DeclaredPortsCache {
             self.entries.insert(key, entry);
         }
 
-        self.record_refusals(cluster);
         let entries = self.entries.iter();
-        cluster.declared_ports = entries.map(|(key, it)| (key.clone(), it.declared.clone())).collect();
-    }
-
-    /// Remembers the ports that refuse all connections, because the agents report only the last minute.
-    fn record_refusals(&mut self, cluster: &ClusterSnapshot) {
-        let reports = cluster.program_states.agents.values();
-        let ports = reports.filter_map(|it| it.traffic.as_ref()).flat_map(|it| &it.ports);
-        let mut outcomes: BTreeMap<_, (bool, bool)> = BTreeMap::new();
-        for port in ports.filter(|port| port.protocol == "TCP") {
-            let (is_answered, is_refused) = outcomes.entry((&port.service, i32::from(port.port))).or_default();
-            *is_answered |= port.last_minute.answered > 0;
-            *is_refused |= port.last_minute.refused > 0;
-        }
-
-        for ((service, port), (is_answered, is_refused)) in outcomes {
-            let key = service
-                .split_once('/')
-                .map(|(namespace, name)| ServiceKey::new(namespace, name));
-            match key.and_then(|key| self.entries.get_mut(&key)) {
-                Some(entry) if is_answered => _ = entry.declared.refused.remove(&port),
-                Some(entry) if is_refused => _ = entry.declared.refused.insert(port),
-                _ => {}
-            }
-        }
+        let known = entries.filter_map(|(key, entry)| Some((key.clone(), entry.declared.clone()?)));
+        cluster.declared_ports = known.collect();
+        record_unread_ports(cluster, service_count);
     }
 }
 
@@ -100,13 +92,4 @@ fn slice_versions(cluster: &ClusterSnapshot) -> BTreeMap<ServiceKey, u64> {
         }
     }
     versions
-}
-
-/// A failure gives no ports, so that a missing permission isn't tried again at each refresh.
-async fn read_ports(client: &Client, key: &ServiceKey) -> DeclaredPorts {
-    let Some(spec) = read_spec(client, key).await else {
-        return DeclaredPorts::default();
-    };
-    let pods = read_selected_pods(client, &key.namespace, &spec).await;
-    DeclaredPorts::from_pods(&pods.unwrap_or_default())
 }

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
+use crds::ServiceKey;
 use crds::event::sanitize_line;
+use crds::service::is_load_balancer;
 use daemon::http_server::{self, HttpHandler, HttpResponse, json_response, text_response, typed_response};
 use hmac::{Hmac, KeyInit, Mac};
 use hyper::body::{Bytes, Incoming};
@@ -29,6 +31,7 @@ use tokio::time::{Instant, timeout};
 
 use super::data;
 use super::data::DashboardData;
+use crate::cluster::service_reader::explained_services;
 use crate::cluster::snapshot::ClusterSnapshot;
 use crate::commands::{explain, nodes};
 use crate::finding::{CodeProperty, all_codes};
@@ -41,6 +44,8 @@ const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(5);
 const REFRESH_AFTER_REQUEST: Duration = Duration::from_secs(10);
 /// How long a request waits for a new snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long Explain waits for the ports that a Service's Pods declare.
+const DECLARED_PORTS_TIMEOUT: Duration = Duration::from_secs(8);
 
 const PAGE_HTML: &str = include_str!("ui/page.html");
 const PAGE_CSS: &str = include_str!("ui/page.css");
@@ -114,6 +119,8 @@ pub struct SnapshotCache {
     state: watch::Sender<CacheState>,
     demand_period: watch::Sender<Option<DemandPeriod>>,
     demand: Notify,
+    /// The Services that were explained last. The refresh loop reads their Pods first.
+    explained: watch::Sender<Vec<ServiceKey>>,
     /// The cluster's name, which is its kubeconfig context.
     cluster_name: String,
     /// The namespace to use when a Service is named without one.
@@ -126,6 +133,7 @@ impl SnapshotCache {
             state: watch::Sender::default(),
             demand_period: watch::Sender::default(),
             demand: Notify::new(),
+            explained: watch::Sender::default(),
             cluster_name: cluster_name.to_owned(),
             namespace: namespace.to_owned(),
         }
@@ -172,6 +180,37 @@ impl SnapshotCache {
         let state = self.state.subscribe();
         self.demand.notify_one();
         state
+    }
+
+    pub(crate) fn explained_services(&self) -> Vec<ServiceKey> {
+        self.explained.borrow().clone()
+    }
+
+    /// Has the refresh loop read the Pods of an Explain target first. Returns its Services whose Pods are still unread,
+    /// unless they were requested before.
+    pub(crate) fn request_declared_ports(&self, target: &str) -> Vec<ServiceKey> {
+        let Some(latest) = self.state.borrow().latest.clone() else {
+            return Vec::new();
+        };
+        let cluster = &latest.cluster;
+        let mut keys = explained_services(cluster, target, &self.namespace);
+        if self.explained.send_replace(keys.clone()) == keys {
+            return Vec::new();
+        }
+
+        keys.retain(|key| {
+            !cluster.declared_ports.contains_key(key) && cluster.find_service(key).is_some_and(is_load_balancer)
+        });
+        keys
+    }
+
+    /// Waits until a snapshot has the declared ports of an Explain target, because its next step depends on them.
+    async fn wait_for_declared_ports(&self, target: &str) {
+        let unread = self.request_declared_ports(target);
+        let has_ports = |it: &Arc<CachedSnapshot>| unread.iter().all(|key| it.cluster.declared_ports.contains_key(key));
+        let mut receiver = self.subscribe();
+        let read = receiver.wait_for(|state| state.error.is_some() || state.latest.iter().all(has_ports));
+        _ = timeout(DECLARED_PORTS_TIMEOUT, read).await;
     }
 
     /// Waits until a client wants data.
@@ -437,6 +476,7 @@ impl DashboardServer {
     }
 
     async fn serve_explain(&self, target: String) -> HttpResponse {
+        self.cache.wait_for_declared_ports(&target).await;
         let namespace = self.cache.namespace.clone();
         self.query_snapshot(move |view| {
             let explanations = explain::explain_target(view, &target, &namespace)?;

@@ -437,7 +437,7 @@ pub(crate) async fn run_top(client: Client, options: DashboardOptions) -> Result
     let namespace = options.namespace.clone();
     let cache = Arc::new(SnapshotCache::new(&options.cluster_name, &namespace));
     let mut state = cache.subscribe();
-    let reader = tokio::spawn(ui::refresh_loop(client, options, cache));
+    let reader = tokio::spawn(ui::refresh_loop(client, options, Arc::clone(&cache)));
 
     let mut terminal = ratatui::try_init().context("the terminal")?;
     // This thread blocks in a system call, so it isn't joined and simply ends with the process.
@@ -471,6 +471,9 @@ pub(crate) async fn run_top(client: Client, options: DashboardOptions) -> Result
                 Some(Event::Key(key)) => match screen.handle_key(key) {
                     Some(KeyAction::Quit) => break Ok(()),
                     Some(action) => {
+                        if let KeyAction::Explain(target) = &action {
+                            cache.request_declared_ports(target);
+                        }
                         let (title, text) = popup_contents(&state.borrow(), &action, &namespace);
                         screen.show_popup(&title, text);
                         popup_action = Some(action);

@@ -58,6 +58,7 @@ pub(crate) async fn run_dashboard(
     ))
     .await?;
     TrafficPoller::default().add_traffic(&client, &mut snapshot).await;
+    Box::pin(DeclaredPortsCache::default().add_to_snapshot(&client, &mut snapshot, &[])).await;
     publish_snapshot(&cache, Ok(snapshot)).await;
 
     let token = server::generate_token()?;
@@ -82,7 +83,7 @@ pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cach
             snapshot.unwrap_or_else(|_| Err(anyhow!("the API server has not answered for {READ_TIMEOUT:?}")));
         if let Ok(snapshot) = &mut snapshot {
             traffic.add_traffic(&client, snapshot).await;
-            Box::pin(declared_ports.add_to_snapshot(&client, snapshot)).await;
+            Box::pin(declared_ports.add_to_snapshot(&client, snapshot, &cache.explained_services())).await;
         }
 
         let has_succeeded = snapshot.is_ok();

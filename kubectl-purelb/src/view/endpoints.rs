@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::ClusterView;
-use super::verdict::Health;
+use super::verdict::{Health, MIN_ATTEMPTS};
 use crate::cluster::declared_ports::describe_port;
 use crate::output::render::join_first;
 
@@ -18,6 +18,8 @@ pub(crate) struct UndeclaredPort {
     pub(crate) target: String,
     /// The ports that the Pods do declare, as a list.
     pub(crate) declared: String,
+    pub(crate) is_tcp: bool,
+    /// Whether clients were refused recently, and none has been served since.
     pub(crate) has_refused: bool,
 }
 
@@ -91,16 +93,41 @@ impl ClusterView<'_> {
             counted.any(|it| it.last_minute.answered > 0 || protocol != "TCP" && it.last_minute.sent_bytes > 0)
         };
 
+        let target_of = |port: i32, protocol: &str| {
+            let number = self.target_port(key, port, protocol)?.parse().ok()?;
+            Some(describe_port(number, Some(protocol)))
+        };
+        let mut targets = self
+            .service_ports(key)
+            .filter_map(|(port, protocol)| target_of(port, protocol));
+        let has_declared_target = targets.any(|target| declared.ports.contains(&target));
+
+        // The port filter also refuses clients: if there is no endpoint, or if source ranges deny a whole IP family.
+        let may_deny_family = self
+            .announced_service(key)
+            .is_some_and(|it| it.range_origin().is_some() && it.vips.len() > 1);
+        let is_filtered = may_deny_family || self.lacks_endpoints(key);
+
+        // A Service that may work needs more refusals than a scanner causes, because gateways often have a spare port.
+        let has_refused = |port: i32| {
+            self.traffic.refusals.get(key).is_some_and(|refusals| {
+                let may_work = refusals.has_answered || has_declared_target;
+                let count = u16::try_from(port).ok().and_then(|port| refusals.by_port.get(&port));
+                count.is_some_and(|count| *count >= MIN_ATTEMPTS || !may_work)
+            })
+        };
+
         let undeclared = self.service_ports(key).filter_map(|(port, protocol)| {
-            let target = describe_port(self.target_port(key, port, protocol)?.parse().ok()?, Some(protocol));
+            let target = target_of(port, protocol)?;
             (!declared.ports.contains(&target) && !has_replied(port, protocol)).then(|| UndeclaredPort {
                 port,
                 target,
                 declared: join_first(&declared.ports, 4, ", "),
-                has_refused: protocol == "TCP" && declared.refused.contains(&port),
+                is_tcp: protocol == "TCP",
+                has_refused: protocol == "TCP" && !is_filtered && has_refused(port),
             })
         });
-        undeclared.min_by_key(|port| !port.has_refused)
+        undeclared.min_by_key(|port| (!port.has_refused, !port.is_tcp))
     }
 
     /// Finds the ports whose named `targetPort` doesn't resolve although the Service has ready Pods. Returns each port

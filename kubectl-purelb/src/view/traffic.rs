@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::verdict::{PortCounters, PortVerdict, ServiceSetup, Verdict, count_failures};
 use super::{AgentView, AnnouncementState, ClusterView, ServiceView};
+use crate::cluster::refusals::{ServiceRefusals, find_refusals};
 use crate::cluster::snapshot::ClusterSnapshot;
 use crate::output::render::join_first;
 
@@ -85,11 +86,15 @@ pub(super) struct TrafficIndex<'a> {
     gaps: BTreeMap<String, String>,
     /// The shortest period that any node's last-minute counters cover. It is `None` if no node counts traffic.
     seconds: Option<f64>,
+    pub(super) refusals: BTreeMap<ServiceKey, ServiceRefusals>,
 }
 
 impl<'a> TrafficIndex<'a> {
     pub(super) fn new(cluster: &'a ClusterSnapshot, agents: &BTreeMap<String, AgentView<'a>>) -> Self {
-        let mut index = Self::default();
+        let mut index = Self {
+            refusals: find_refusals(&cluster.program_states),
+            ..Self::default()
+        };
         for (node, state) in &cluster.program_states.agents {
             let Some(report) = state.traffic.as_ref().filter(|report| report.unavailable.is_none()) else {
                 continue;

@@ -1,15 +1,13 @@
 //! Turns a Service port's counters into the verdict that all commands show.
 
 use crds::Family;
+pub(crate) use crds::traffic::MIN_ATTEMPTS;
 use crds::traffic::{FamilyTraffic, PortTraffic, TrafficCounts};
 use serde::Serialize;
 use strum::Display;
 
 use crate::output::render::TextColor;
 
-/// The overview commands ignore failures if there were fewer attempts than this, because they may come from a port
-/// scanner.
-pub(crate) const MIN_ATTEMPTS: u64 = 20;
 /// A lower share of refused connections is inconclusive, because a rollout can refuse a few.
 const MIN_REFUSED_PERCENT: u64 = 10;
 /// Up to this share of failures is treated as noise, because handshakes that are in progress when the counters are read

@@ -1,6 +1,5 @@
 //! The data of the dashboards.
 
-use kubectl_purelb::cluster::declared_ports::DeclaredPorts;
 use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::dashboard::data;
 use kubectl_purelb::dashboard::data::{DashboardData, build_dashboard};
@@ -11,7 +10,7 @@ use crate::fixtures::{
     NOW, SERVICE_WITH_TYPO, agent_status, assert_linear_in_vips, cluster_from, cluster_with, healthy_cluster,
     large_cluster, objects_with,
 };
-use crate::traffic::{add_traffic, explain_web, second_line, with_counters};
+use crate::traffic::{add_traffic, with_counters};
 
 fn dashboard_of(cluster: &ClusterSnapshot) -> DashboardData {
     build_dashboard(&ClusterView::new(cluster), "prod-7")
@@ -280,46 +279,6 @@ fn failing_service_on_shared_vip_comes_first_and_alone() {
     // The note about failed connections is shown and sorted as an error.
     let finding = &dashboard["findings"][0];
     assert_eq!([&finding["code"], &finding["severity"]], ["PLB449", "error"]);
-}
-
-#[test]
-fn undeclared_target_port_is_a_problem_only_after_refusals() {
-    let mut cluster = with_counters(cluster_with(&[
-        "{kind: EndpointSlice, metadata: {name: web-1, labels: {kubernetes.io/service-name: web}}, \
-         ports: [{port: 8081}], endpoints: [{nodeName: a, addresses: [10.244.0.2], conditions: {ready: true}}]}",
-    ]));
-    let state = |cluster: &mut ClusterSnapshot, ports: &[&str], refused: &[i32]| {
-        let declared = DeclaredPorts {
-            ports: ports.iter().map(ToString::to_string).collect(),
-            refused: refused.iter().copied().collect(),
-        };
-        cluster.declared_ports = [(crds::ServiceKey::new("default", "web"), declared)].into();
-        let vip = json!(dashboard_of(cluster).vips[0]);
-        format!("{} {}", vip["health"], vip["state"]).replace('"', "")
-    };
-
-    assert_eq!(state(&mut cluster, &["8081/TCP"], &[80]), "unknown ok");
-    assert_eq!(state(&mut cluster, &[], &[80]), "unknown ok");
-
-    // An idle gateway that declares only its metrics port looks like this too.
-    assert_eq!(state(&mut cluster, &["8080/TCP"], &[]), "unknown announced");
-    let text = explain_web(&cluster);
-    let hint =
-        "If clients fail, check that the Pods listen on 8081/TCP (targetPort), because they declare only 8080/TCP";
-    assert!(second_line(&text).starts_with(hint), "{text}");
-
-    assert_eq!(
-        state(&mut cluster, &["8080/TCP"], &[80]),
-        "degraded no Pod has the targetPort"
-    );
-    let text = explain_web(&cluster);
-    assert!(
-        second_line(&text).starts_with("PLB448") && !text.contains("switch"),
-        "{text}"
-    );
-
-    add_traffic(&mut cluster, "a", [60, 60, 0]);
-    assert_eq!(state(&mut cluster, &["8080/TCP"], &[80]), "healthy ok");
 }
 
 #[test]

@@ -31,6 +31,7 @@ mod reservations;
 mod routed_addresses;
 mod source_ranges;
 mod symptoms;
+mod target_ports;
 mod team_members;
 mod tenants;
 mod top;

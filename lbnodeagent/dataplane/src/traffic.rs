@@ -8,6 +8,7 @@ mod counter;
 mod history;
 mod metrics;
 mod nft;
+mod outcomes;
 mod ports;
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};

@@ -617,7 +617,7 @@ codes! {
         "Create the group again, or [move the Service](allocation.md#move-services-to-another-pool) to another one.";
     PLB448 Warning [NoEndpoints, NoPackets, Answered] "no Pod has the targetPort"
         [Observed, SetsVipState]
-        "The Pods are ready, but none has a container port with this name and protocol, so connections to the Service \
+        "The Pods are ready, but none has a container port that matches `targetPort`, so connections to the Service \
          port are refused."
         "The `PORTS` column of `kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"
         "Correct `targetPort`, or name the port in the Pod template.";

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use crds::traffic::{FamilyTraffic, PortTraffic, Traffic, TrafficCounts};
 use crds::{Family, ServiceKey};
+use decisions::endpoint_slice::TCP;
 
 use super::Visibility;
+use super::outcomes::OutcomeLog;
 use super::ports::{Port, VipPort};
 
 pub(super) const MAX_ACTIVE_PORTS: u16 = 1_000;
@@ -22,6 +24,14 @@ struct PortHistory {
     ipv4: RecentTraffic,
     ipv6: RecentTraffic,
     idle_for: Duration,
+}
+
+impl PortHistory {
+    /// The last minute's intervals for both IP families together, newest first.
+    fn last_minute(&self) -> [TrafficCounts; INTERVALS_PER_MINUTE] {
+        let families = [&self.ipv4, &self.ipv6];
+        std::array::from_fn(|age| families.iter().filter_map(|it| it.intervals.get(age)).copied().sum())
+    }
 }
 
 /// A port's traffic during the last minute, in one IP family.
@@ -64,6 +74,7 @@ pub(super) struct TrafficHistory {
     ports: BTreeMap<(ServiceKey, Port), PortHistory>,
     /// The durations of the completed intervals, newest first.
     interval_lengths: VecDeque<Duration>,
+    outcomes: OutcomeLog,
 }
 
 impl TrafficHistory {
@@ -93,6 +104,11 @@ impl TrafficHistory {
             port.ipv6.end_interval();
             port.idle_for < IDLE_TIMEOUT
         });
+
+        self.outcomes.advance(length);
+        for ((service, port), history) in self.ports.iter().filter(|((_, port), _)| port.protocol == TCP) {
+            self.outcomes.record(service, port.number, &history.last_minute());
+        }
     }
 
     /// Discards the last minute's history after counting was interrupted. The totals are kept.
@@ -107,6 +123,8 @@ impl TrafficHistory {
     pub(super) fn retain_ports(&mut self, service: &ServiceKey, ports: &[Port]) {
         self.ports
             .retain(|(key, port), _| key != service || ports.contains(port));
+        self.outcomes
+            .retain(|key, number| key != service || ports.contains(&Port { number, protocol: TCP }));
     }
 
     pub(super) fn is_limit_reached(&self) -> bool {
@@ -138,6 +156,7 @@ impl TrafficHistory {
             last_minute_seconds: self.interval_lengths.iter().sum::<Duration>().as_secs_f64(),
             last_interval_seconds: last_interval.as_secs_f64(),
             ports: ports.collect(),
+            outcomes: self.outcomes.to_state(),
         }
     }
 
@@ -163,9 +182,47 @@ fn push_interval<T>(intervals: &mut VecDeque<T>, newest: T) {
 
 #[cfg(test)]
 mod tests {
-    use decisions::endpoint_slice::TCP;
-
     use super::*;
+
+    /// Adds an interval with these answers and refusals to a port, and then an idle period.
+    fn add_attempts(history: &mut TrafficHistory, number: u16, [answered, refused]: [u64; 2], idle_seconds: u64) {
+        let key = VipPort {
+            vip: "10.0.0.1".parse().unwrap(),
+            port: Port { number, protocol: TCP },
+        };
+        let counts = TrafficCounts {
+            attempts: answered + refused,
+            answered,
+            refused,
+            ..TrafficCounts::default()
+        };
+        history.add(&ServiceKey::new("default", "web"), key, counts);
+        for _ in 0..=idle_seconds / 5 {
+            history.end_interval(Duration::from_secs(5));
+        }
+    }
+
+    #[test]
+    fn refusals_are_remembered_until_an_answer_or_for_an_hour() {
+        let mut history = TrafficHistory::default();
+        for (attempts, idle_seconds, expected) in [
+            ([0, 10], 0, Some((None, 10, Some(0)))),
+            ([0, 20], 1_200, Some((None, 30, Some(1_200)))),
+            ([0, 1], 0, Some((None, 30, Some(1_205)))),
+            ([1, 5], 10, Some((Some(10), 0, None))),
+            ([0, 2], 0, Some((Some(15), 2, Some(0)))),
+            ([0, 0], 3_600, None),
+        ] {
+            add_attempts(&mut history, 80, attempts, idle_seconds);
+            let outcome = history.to_state().outcomes.pop();
+            let outcome = outcome.map(|it| (it.answered_seconds_ago, it.refused, it.refused_seconds_ago));
+            assert_eq!(outcome, expected, "{attempts:?}");
+        }
+
+        add_attempts(&mut history, 80, [0, 30], 0);
+        history.retain_ports(&ServiceKey::new("default", "web"), &[]);
+        assert_eq!(history.to_state().outcomes, []);
+    }
 
     #[test]
     fn families_are_reported_apart_and_summed() {
