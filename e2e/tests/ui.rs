@@ -3,6 +3,7 @@
 #![allow(clippy::indexing_slicing, reason = "a test may panic")]
 
 mod changes;
+mod late_visit;
 mod outage;
 
 use anyhow::{Context, Result, ensure};

@@ -83,7 +83,7 @@ impl Report for ClustersReport {
                     or_dash(Some(status.versions.join(" "))),
                     format!("{}/{}", status.agents.reporting, status.agents.expected),
                     format!("{}/{}", status.addresses.announced, status.addresses.in_use),
-                    status.addresses.waiting.to_string(),
+                    status.addresses.pending().to_string(),
                     state,
                 ];
                 table.add_colored_row(cells, Some(color));

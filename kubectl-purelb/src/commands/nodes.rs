@@ -272,6 +272,10 @@ pub fn find_node<'v>(view: &'v ClusterView<'_>, prefix: &str) -> Result<&'v str>
 /// # Errors
 /// If there is no such node.
 pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimulation> {
+    anyhow::ensure!(
+        view.cluster.was_read("lbnodes"),
+        "the LBNodes can't be read, so the VIPs' owners are unknown"
+    );
     Ok(compare_elections(view, find_node(view, prefix)?))
 }
 

@@ -143,11 +143,16 @@ pub(crate) struct AddressSummary {
 }
 
 impl AddressSummary {
+    /// The number of Services that `kubectl get services` shows as pending.
+    pub(crate) const fn pending(&self) -> usize {
+        self.waiting + self.undecided
+    }
+
     fn describe(&self, style: TextStyle, has_agents: bool) -> String {
         let unannounced = format!(" · {} not announced", join_first(&self.unannounced, 3, ", "));
         let unannounced = style.paint(TextColor::Red, &text_if(!self.unannounced.is_empty(), unannounced));
-        let waiting = format!(" · {} pending", pluralize(self.waiting, "Service"));
-        let waiting = style.paint(TextColor::Red, &text_if(self.waiting > 0, waiting));
+        let waiting = format!(" · {} pending", pluralize(self.pending(), "Service"));
+        let waiting = style.paint(TextColor::Red, &text_if(self.pending() > 0, waiting));
         let announced = text_if(has_agents, format!(", {} announced", self.announced));
         format!("{} in use{announced}{unannounced}{waiting}", self.in_use)
     }
@@ -362,8 +367,7 @@ impl StatusReport {
             && self.allocator.alive
             && self.agents.reporting >= self.agents.expected
             && self.addresses.announced == self.addresses.in_use
-            && self.addresses.waiting == 0
-            && self.addresses.undecided == 0
+            && self.addresses.pending() == 0
     }
 
     /// Describes in one line why the cluster isn't settled.
@@ -376,7 +380,7 @@ impl StatusReport {
                 self.agents.expected,
                 self.addresses.announced,
                 self.addresses.in_use,
-                pluralize(self.addresses.waiting + self.addresses.undecided, "Service")
+                pluralize(self.addresses.pending(), "Service")
             ),
         }
     }

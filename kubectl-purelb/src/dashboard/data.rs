@@ -36,8 +36,10 @@ pub const MAX_TIMELINES: usize = 400;
 pub const MAX_OWNER_SPANS: usize = 4_000;
 /// The maximum number of moves, and separately of assignments and releases.
 pub const MAX_RECENT_EVENTS: usize = 200;
-/// The maximum number of names in a list, such as the Services that share an address.
+/// The maximum number of names in a list.
 const MAX_LISTED_NAMES: usize = 8;
+/// The VIPs list all their Services, so that the filter finds them, until they have this many in total.
+const MAX_SERVICE_NAMES: usize = 20_000;
 /// The maximum number of routers, and of BGP sessions per node.
 const MAX_ROUTERS: usize = 64;
 const MAX_TEXT_BYTES: usize = 2_000;
@@ -127,6 +129,16 @@ pub struct ClusterSummary {
     pub failing_services: usize,
     /// The number of Services without a ready and reachable endpoint (PLB435).
     pub services_without_endpoints: usize,
+    /// The parts of this summary whose data wasn't read.
+    pub unknown: Vec<SummaryPart>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum SummaryPart {
+    Agents,
+    Allocator,
+    Announcements,
 }
 
 /// A finding of `check`.
@@ -309,6 +321,15 @@ pub fn build_dashboard(view: &ClusterView<'_>, cluster: &str) -> DashboardData {
 }
 
 fn build_summary(view: &ClusterView<'_>, status: &status::StatusReport, cluster: &str) -> ClusterSummary {
+    let knows_agents = view.cluster.was_read("lbnodes");
+    let parts = [
+        (SummaryPart::Agents, knows_agents),
+        (SummaryPart::Allocator, view.cluster.was_read("leases")),
+        // Without agents, another program announces the addresses.
+        (SummaryPart::Announcements, knows_agents && view.cluster.has_agents()),
+    ];
+    let unknown = parts.into_iter().filter(|(_, is_known)| !is_known);
+
     ClusterSummary {
         cluster: cluster.to_owned(),
         kubernetes: view.cluster.kubernetes_version.clone(),
@@ -323,11 +344,12 @@ fn build_summary(view: &ClusterView<'_>, status: &status::StatusReport, cluster:
         allocator_alive: status.allocator.alive,
         addresses: status.addresses.in_use,
         announced: status.addresses.announced,
-        waiting: status.addresses.waiting,
+        waiting: status.addresses.pending(),
         errors: status.errors,
         warnings: status.warnings,
         failing_services: status.failing_services,
         services_without_endpoints: status.services_without_endpoints,
+        unknown: unknown.map(|(part, _)| part).collect(),
     }
 }
 
@@ -477,13 +499,16 @@ fn build_vip_rows(
     }
     omitted.vips = truncate_list(&mut rows, MAX_VIPS);
 
+    let mut names_left = MAX_SERVICE_NAMES;
     for row in &mut rows {
         if let (Some(ip), Some(owner)) = (row.address, &row.owner) {
             row.segment = segments
                 .iter()
                 .position(|segment| segment.contains(ip) && segment.nodes.binary_search(owner).is_ok());
         }
-        row.more_services = Some(truncate_list(&mut row.services, MAX_LISTED_NAMES)).filter(|more| *more > 0);
+        let more = truncate_list(&mut row.services, names_left.max(MAX_LISTED_NAMES));
+        row.more_services = (more > 0).then_some(more);
+        names_left = names_left.saturating_sub(row.services.len());
         row.state = truncate_text(std::mem::take(&mut row.state));
         row.seconds = None;
     }

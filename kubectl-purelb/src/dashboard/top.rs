@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -22,7 +22,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 use tokio::sync::mpsc;
 
-use super::data::{DashboardData, GroupCard};
+use super::data::{DashboardData, GroupCard, SummaryPart};
 use super::server::{CacheState, SnapshotCache};
 use super::traffic::{DashboardTraffic, TrafficRates};
 use super::ui;
@@ -76,15 +76,24 @@ struct TextPopup {
     scroll: u16,
 }
 
-/// Whether each word of `filter`, which is in lower case, occurs in a row's name, Services, group or nodes. A complete
-/// address doesn't match a longer one.
-fn matches_filter(vip: &VipRow, filter: &str) -> bool {
-    let texts = [&vip.group, &vip.owner, &vip.standby].into_iter().flatten();
-    let texts = texts.chain(&vip.services).map(|text| text.to_lowercase());
-    filter.split_whitespace().all(|word| match word.parse::<IpAddr>() {
-        Ok(ip) if !word.ends_with(':') => vip.address == Some(ip),
-        _ => vip.name().contains(word) || texts.clone().any(|text| text.contains(word)),
-    })
+/// Returns the address that a word of the filter names, with or without a port. An IPv6 address that no VIP has may be
+/// the beginning of a longer one, so it counts as text.
+fn parse_filter_address(word: &str, vips: &[VipRow]) -> Option<IpAddr> {
+    let with_port = word.parse::<SocketAddr>().ok().map(|socket| socket.ip());
+    let is_complete = |ip: &IpAddr| ip.is_ipv4() || vips.iter().any(|vip| vip.address == Some(*ip));
+    with_port.or_else(|| word.parse().ok().filter(is_complete))
+}
+
+/// Whether a row has this address, or otherwise has the lower-case word in its name, Services, group or nodes.
+fn matches_word(vip: &VipRow, word: &str, address: Option<IpAddr>) -> bool {
+    if address.is_some() {
+        return vip.address == address;
+    }
+    let mut texts = [&vip.group, &vip.owner, &vip.standby]
+        .into_iter()
+        .flatten()
+        .chain(&vip.services);
+    vip.name().contains(word) || texts.any(|text| text.to_lowercase().contains(word))
 }
 
 impl TopScreen {
@@ -120,12 +129,13 @@ impl TopScreen {
     }
 
     fn filtered_rows(&self) -> Vec<&VipRow> {
-        let filter = self.filter.to_lowercase();
-        self.data
-            .iter()
-            .flat_map(|data| &data.vips)
-            .filter(|vip| matches_filter(vip, &filter))
-            .collect()
+        let vips = self.data.as_ref().map(|data| data.vips.as_slice()).unwrap_or_default();
+        let mut rows: Vec<&VipRow> = vips.iter().collect();
+        for word in self.filter.to_lowercase().split_whitespace() {
+            let address = parse_filter_address(word, vips);
+            rows.retain(|vip| matches_word(vip, word, address));
+        }
+        rows
     }
 
     /// The index of the selected row; 0 if that row is gone.
@@ -282,20 +292,38 @@ fn summary_line(data: &DashboardData) -> Line<'_> {
         let services = describe_missing_endpoints(header.services_without_endpoints);
         add(services, Style::new().fg(Color::Yellow));
     }
+
+    let mut add_part = |part: SummaryPart, name: &str, text: String, is_healthy: bool| {
+        if header.unknown.contains(&part) {
+            add(format!("{name} not checked"), DIM_STYLE);
+        } else {
+            add(text, health_style(is_healthy));
+        }
+    };
     let agents = format!("{}/{} agents", header.agents, header.agents_expected);
-    add(agents, health_style(header.agents >= header.agents_expected));
+    add_part(
+        SummaryPart::Agents,
+        "agents",
+        agents,
+        header.agents >= header.agents_expected,
+    );
     let leader = header.allocator.as_deref().filter(|_| header.allocator_alive);
     let leader = format!("{} is active", leader.unwrap_or("no allocator"));
-    add(leader, health_style(header.allocator_alive));
-
+    add_part(SummaryPart::Allocator, "allocator", leader, header.allocator_alive);
     let addresses = pluralize(header.addresses, "address");
     let announced = format!("{} of {addresses} announced", header.announced);
-    add(announced, health_style(header.announced >= header.addresses));
+    add_part(
+        SummaryPart::Announcements,
+        "announcements",
+        announced,
+        header.announced >= header.addresses,
+    );
+
     add(format!("{} UTC", format_time(data.time)), DIM_STYLE);
     line
 }
 
-/// Returns the lines for the first findings, and for the reasons why traffic counters are missing.
+/// Returns the lines for the first findings, and for what wasn't checked.
 fn finding_lines(data: &DashboardData) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     for finding in data.findings.iter().take(MAX_SECTION_LINES) {
@@ -313,6 +341,12 @@ fn finding_lines(data: &DashboardData) -> Vec<Line<'_>> {
     let more = data.findings.len().saturating_sub(MAX_SECTION_LINES) + data.left_out.findings;
     if more > 0 {
         lines.push(Line::styled(format!("{more} more: kubectl purelb check"), DIM_STYLE));
+    }
+    if !data.failed_reads.is_empty() {
+        lines.push(Line::styled(
+            format!("not checked: {}", data.failed_reads.join("; ")),
+            DIM_STYLE,
+        ));
     }
     if let Some(gap) = data.traffic.gaps.first() {
         lines.push(Line::styled(format!("traffic counters are {gap}"), DIM_STYLE));

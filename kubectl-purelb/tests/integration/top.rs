@@ -118,7 +118,7 @@ fn keys_select_filter_explain_and_quit() {
 
 #[test]
 fn filter_takes_several_words_and_exact_addresses() {
-    for filter in ["10.1.0.1", "default s1 n1"] {
+    for filter in ["10.1.0.1", "10.1.0.1:80", "default s1 n1"] {
         let mut top = TopScreen::default();
         top.set_data(build_dashboard(&ClusterView::new(&large_cluster(12, 4)), "prod-7"));
         type_text(&mut top, &format!("/{filter}"));
@@ -129,6 +129,32 @@ fn filter_takes_several_words_and_exact_addresses() {
         );
         assert!(filter != "10.1.0.1" || !output.contains("default/s10"), "{output}");
     }
+}
+
+#[test]
+fn unread_objects_are_shown_as_not_checked() {
+    let mut cluster = healthy_cluster();
+    cluster.lbnodes.clear();
+    cluster.lease = None;
+    cluster.slices.clear();
+    cluster.failed_reads = ["lbnodes", "leases", "endpointslices"]
+        .map(|resource| kubectl_purelb::cluster::snapshot::FailedRead {
+            resource: resource.to_owned(),
+            reason: "forbidden".to_owned(),
+        })
+        .into();
+
+    let mut top = TopScreen::default();
+    top.set_data(build_dashboard(&ClusterView::new(&cluster), "prod-7"));
+    let output = draw_screen(&mut top, 140, 20);
+    let parts = [
+        "agents not checked · allocator not checked · announcements not checked",
+        "not checked: lbnodes",
+    ];
+    assert!(
+        parts.iter().all(|part| output.contains(part)) && !output.contains(" ok"),
+        "{output}"
+    );
 }
 
 #[test]

@@ -11,17 +11,29 @@ function parseAddress(text) {
   }
 }
 
-/** Returns a test for each word of the filter. A complete address doesn't match a longer one. */
+/** Removes the port from `10.0.0.1:80` or `[fd00::1]:80`. */
+function withoutPort(word) {
+  const [, ipv4, ipv6] = word.match(/^(?:(\d+(?:\.\d+){3})|\[([0-9a-f:]+)\])(?::\d*)?$/) ?? [];
+  return ipv4 ?? ipv6 ?? word;
+}
+
+/** A complete address doesn't match a longer one. An IPv6 address that no VIP has may be the beginning of one. */
+function wordTest(word) {
+  const host = withoutPort(word);
+  const address = parseAddress(host);
+  const isIpv6 = address?.includes(":");
+  const mayBePrefix = isIpv6 && host === word && !page.vips.some((vip) => vip.address === address);
+  if (address === null) return (text) => text.includes(word);
+
+  const pattern = isIpv6 ? /[0-9a-f:]*:[0-9a-f]+/g : /\d+(\.\d+){3}/g;
+  return (text) => text.match(pattern)?.includes(address) || (mayBePrefix && text.includes(word));
+}
+
+/** Returns a test for each word of the filter. */
 function filterTests() {
-  if (filterTests.filter !== filter) {
-    filterTests.filter = filter;
+  if (filterTests.filter !== filter || filterTests.page !== page) {
     const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
-    filterTests.tests = words.map((word) => {
-      const address = parseAddress(word);
-      if (address === null) return (text) => text.includes(word);
-      const pattern = address.includes(":") ? /[0-9a-f:]*:[0-9a-f]+/g : /\d+(\.\d+){3}/g;
-      return (text) => text.match(pattern)?.includes(address);
-    });
+    Object.assign(filterTests, { filter, page, tests: words.map(wordTest) });
   }
   return filterTests.tests;
 }
@@ -44,12 +56,13 @@ function matchingServices() {
 
 function setFilter(text) {
   filter = text.trim();
+  byId("filter-hint").textContent = "";
   if (byId("filter").value.trim() !== filter) byId("filter").value = filter;
   render();
   updateLink();
 }
 
-/** Opens the Service, VIP or node that the filter names, if there is only one. */
+/** Opens the Service, VIP or node that the filter names, if there is only one. Otherwise it says why not. */
 function openOnlyMatch() {
   const services = matchingServices();
   const vips = page.vips.filter(matchesFilter);
@@ -60,6 +73,11 @@ function openOnlyMatch() {
   else if (services.size === 1) explain([...services][0]);
   else if (vips.length === 1) explain(explainTarget(vips[0]));
   else if (nodes.length === 1) openNodeDialog(nodes[0].name);
+  else {
+    const [count, noun] = services.size ? [services.size, "Service"] : [nodes.length, "node"];
+    const hint = count ? `${pluralize(count, noun)} match: type more to open one` : "no Service or node matches";
+    byId("filter-hint").textContent = hint;
+  }
 }
 
 byId("filter").addEventListener("input", (event) => setFilter(event.target.value));

@@ -56,6 +56,11 @@ function replaceContent(parent, ...children) {
   if (key) parent.querySelector(`[data-key="${CSS.escape(key)}"]`)?.focus({ preventScroll: true });
 }
 
+function hasSelection(element) {
+  const selection = getSelection();
+  return !selection.isCollapsed && element.contains(selection.anchorNode);
+}
+
 const renderedKeys = new Map();
 
 /** Records a section's values, and returns whether they are unchanged, so that it needn't be rebuilt. */
@@ -69,6 +74,9 @@ function isUpToDate(part, ...shown) {
 // ---- Formatting
 
 const hasRunningAgent = (node) => node.agent === "speaking";
+
+/** The sessions in the last report of a silent or unreachable agent may be down by now. */
+const knowsSessions = (node) => hasRunningAgent(node) && !node.unreachable;
 
 const pluralize = (number, noun) => `${number} ${noun}${number === 1 ? "" : noun.endsWith("s") ? "es" : "s"}`;
 const formatTime = (time) => new Date(time).toJSON()?.slice(11, 19) ?? "–";
@@ -105,9 +113,13 @@ const LIVE_FOR_MS = 10_000;
 /** Older data is marked as stale. The time is long because reading a large cluster is slow. */
 const STALE_AFTER_MS = 30_000;
 
+const CONNECTION_LOST = "connection to kubectl purelb lost (after a restart, open the new URL that it printed)";
+
 async function fetchJson(path, parameters = {}) {
-  const response = await fetch(`${path}?${new URLSearchParams({ ...parameters, token })}`, { cache: "no-store" });
-  if (response.status === 403) throw new Error("its URL changes when it restarts");
+  const url = `${path}?${new URLSearchParams({ ...parameters, token })}`;
+  const response = await fetch(url, { cache: "no-store" }).catch(() => null);
+  // A restarted server has another token.
+  if (!response || response.status === 403) throw new Error(CONNECTION_LOST);
   const body = await response.json().catch(() => ({ error: `the server answers ${response.status}` }));
   if (!response.ok) throw new Error(body.error ?? `the server answers ${response.status}`);
   return body;
@@ -119,7 +131,7 @@ async function poll() {
     update = await fetchJson("live", { revision });
     connectionError = null;
   } catch (error) {
-    connectionError = `connection to kubectl purelb lost (${error.message})`;
+    connectionError = error.message;
   }
   setTimeout(poll, POLL_INTERVAL_MS);
 
@@ -138,6 +150,7 @@ function applyUpdate(update) {
   if (update.page) show(update.page);
   else if (page.time !== update.time) {
     page.time = update.time;
+    renderFindings();
     renderTraffic();
     if (at === null) renderMoves();
   }
@@ -169,8 +182,7 @@ class SnapshotQuery {
   refresh() {
     if (this.target === null || this.#request || this.shown.key === snapshotKey()) return;
     // Don't replace text that the user is selecting. The result's age is shown meanwhile.
-    const selection = getSelection();
-    if (selection.isCollapsed || !this.container.contains(selection.anchorNode)) this.#load();
+    if (!hasSelection(this.container)) this.#load();
   }
 
   async #load() {
@@ -306,25 +318,33 @@ function renderHeader() {
   ]
     .filter(Boolean)
     .join(", ");
-  const caveat = page.traffic.gaps.length ? ", but traffic is unchecked" : "";
+  const part = (id, name, isHealthy, text) =>
+    header.unknown.includes(id) ? dot("unknown", `${name} not checked`) : dot(isHealthy ? "" : "bad", text);
   const withoutEndpoints = header.servicesWithoutEndpoints;
   const services = pluralize(withoutEndpoints, "Service");
   // A Service without endpoints may be scaled to zero on purpose.
   const calmSummary = withoutEndpoints
     ? dot("warn", `no errors or warnings, but ${services} ${withoutEndpoints === 1 ? "has" : "have"} no ready endpoint`)
-    : dot("", `all is well${caveat}`);
+    : page.notAsked.length
+      ? dot("unknown", "no errors or warnings, but not everything was checked")
+      : dot("", `all is well${page.traffic.gaps.length ? ", but traffic is unchecked" : ""}`);
+  const agents = `${header.agents}/${header.agentsExpected} agents`;
+  const leader = `${header.allocatorAlive ? header.allocator : "no allocator"} is active`;
+  const announced = `${header.announced}/${header.addresses} VIPs announced`;
 
   replaceContent(
     byId("summary"),
     el("span", { class: "said" }, header.cluster),
-    dot(header.agents < header.agentsExpected ? "bad" : "", `${header.agents}/${header.agentsExpected} agents`),
-    header.allocatorAlive ? dot("", `${header.allocator} is active`) : dot("bad", "no allocator is active"),
-    dot(header.announced < header.addresses ? "bad" : "", `${header.announced}/${header.addresses} VIPs announced`),
+    part("agents", "agents", header.agents >= header.agentsExpected, agents),
+    part("allocator", "allocator", header.allocatorAlive, leader),
+    part("announcements", "announcements", header.announced >= header.addresses, announced),
     header.waiting ? dot("bad", `${pluralize(header.waiting, "Service")} pending`) : null,
     problemCounts ? dot(isFailing() ? "bad" : "warn", problemCounts) : calmSummary,
     problemCounts && withoutEndpoints ? dot("warn", `${services} without endpoints`) : null,
   );
 }
+
+const isComplete = () => page.notAsked.length === 0 && page.traffic.gaps.length === 0;
 
 let showsAllFindings = false;
 const MAX_COLLAPSED_FINDINGS = 6;
@@ -336,9 +356,12 @@ function renderFindings() {
     ({ code, object, message, explain }) => matchesTexts(code, object, message) || services.has(explain),
   );
   const filteredOut = page.findings.length - findings.length;
-  if (isUpToDate("needs", findings, filteredOut, page.leftOut, page.notAsked, isFailing(), showsAllFindings)) return;
-
   section.classList.toggle("alarm", isFailing());
+  // Counts and ages in the messages change all the time. Only a new or solved problem replaces selected text.
+  const problems = findings.map(({ code, object, severity }) => [code, object, severity]);
+  if (isUpToDate("problems", problems, filteredOut, showsAllFindings) && hasSelection(section)) return;
+  if (isUpToDate("needs", findings, filteredOut, page.leftOut, page.notAsked, isComplete(), showsAllFindings)) return;
+
   const rows = (showsAllFindings ? findings : findings.slice(0, MAX_COLLAPSED_FINDINGS)).map((finding) =>
     div(
       "finding",
@@ -358,7 +381,11 @@ function renderFindings() {
   const more = findings.length - MAX_COLLAPSED_FINDINGS;
   replaceContent(
     section.querySelector(".body"),
-    page.findings.length ? rows : el("p", { class: "good" }, "√ No problems found."),
+    page.findings.length
+      ? rows
+      : isComplete()
+        ? el("p", { class: "good" }, "√ No problems found.")
+        : quietText("No problems found in what was checked."),
     more > 0
       ? button("more-findings", showsAllFindings ? "show fewer" : `show ${more} more`, () => {
           showsAllFindings = !showsAllFindings;
@@ -391,7 +418,7 @@ function vipChip(vip, kind, extra) {
   const doubt = vip.state.startsWith("ok") ? "" : "unsure";
   return explainButton(`c-${kind}-${explainTarget(vip)}`, text, explainTarget(vip), {
     class: `chip ${kind} ${vip.health === "degraded" ? "degraded" : isVipFailing(vip) ? "bad" : doubt}`,
-    title: `${label} ${vip.services.join(", ")}: ${vip.state}`,
+    title: `${label} ${vip.services.slice(0, 8).join(", ")}${vip.services.length > 8 ? ", …" : ""}: ${vip.state}`,
   });
 }
 
@@ -488,7 +515,7 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
       [
         standbyOf.length ? `standby for ${standbyOf.length}` : null,
         routed && maxChips ? `${routed} routed` : null,
-        node?.sessions && (maxChips || node.sessionsEstablished < node.sessions)
+        node?.sessions && knowsSessions(node) && (maxChips || node.sessionsEstablished < node.sessions)
           ? `${node.routingDaemon} ${node.sessionsEstablished}/${node.sessions}`
           : null,
       ]
@@ -832,6 +859,7 @@ function renderNodeDialog() {
   const version = node.version ? `, ${node.version}` : "";
   const state = hasRunningAgent(node) ? "running" : node.agent;
   const agent = `${state}${version}; sees ${pluralize(node.members, "member")}`;
+  const sessions = `${node.sessionsEstablished} of ${pluralize(node.sessions, "session")} established`;
   const fact = (about, text, kind) => (text ? [el("dt", {}, about), el("dd", { class: kind }, text)] : null);
   const routers = [...page.segments.flatMap((segment) => segment.routers), ...page.routers];
   const down = routers.flatMap((router) =>
@@ -853,9 +881,7 @@ function renderNodeDialog() {
       fact("routed", node.routes ? pluralize(node.routes, "address") : null),
       fact(
         "routing daemon",
-        node.routingDaemon
-          ? `${node.routingDaemon}, ${node.sessionsEstablished} of ${pluralize(node.sessions, "session")} established`
-          : null,
+        node.routingDaemon && `${node.routingDaemon}, ${knowsSessions(node) ? sessions : "sessions unknown"}`,
       ),
       fact("sessions down", down.join(", "), "wrong"),
     ),
@@ -1325,7 +1351,10 @@ function explanationView(item) {
     { name: "traffic", state: item.endpointState },
     { name: "counted", state: TRAFFIC_STEP_STATES[item.trafficHealth] },
   ];
-  const stages = item.steps ? [...item.steps.slice(0, -1), ...lastStages] : [];
+  const isUnchecked = ({ name, state }) =>
+    name === "announced" && state === "well" && page.header.unknown.includes("announcements");
+  const firstStages = item.steps?.slice(0, -1).map((it) => (isUnchecked(it) ? { ...it, state: "unknown" } : it));
+  const stages = firstStages ? [...firstStages, ...lastStages] : [];
   const inSteps = new Set(stages.map((step) => step.name));
   const steps = stages.map((step) =>
     el(
@@ -1430,8 +1459,15 @@ byId("happened").addEventListener("toggle", () => {
 });
 for (const dialog of document.querySelectorAll("dialog")) {
   dialog.addEventListener("close", handleDialogClose);
+  // A drag that selects text also ends in a click, so the press must be on the backdrop too.
+  const isOnBackdrop = ({ target, clientX: x, clientY: y }) => {
+    const box = dialog.getBoundingClientRect();
+    return target === dialog && (x < box.left || x > box.right || y < box.top || y > box.bottom);
+  };
+  let wasPressedOnBackdrop = false;
+  dialog.addEventListener("pointerdown", (event) => (wasPressedOnBackdrop = isOnBackdrop(event)));
   dialog.addEventListener("click", (event) => {
-    if (event.target === dialog) dialog.close();
+    if (wasPressedOnBackdrop && isOnBackdrop(event)) dialog.close();
   });
 }
 
@@ -1474,5 +1510,9 @@ new ResizeObserver(() => {
 new ResizeObserver(() => {
   if (page) drawWires();
 }).observe(byId("who").querySelector(".body"));
+
+new ResizeObserver(([{ target }]) => {
+  document.documentElement.style.setProperty("--header-height", `${target.offsetHeight}px`);
+}).observe(document.querySelector("header"));
 setInterval(renderConnection, 1000);
 poll();
