@@ -641,6 +641,10 @@ impl UnadvertisedReason {
 pub struct RoutingDaemon {
     /// BIRD or FRR.
     pub name: String,
+    /// True if the agent has queried the daemon. Agents up to 0.13.0 omit it, and query only while they have routed
+    /// VIPs.
+    #[serde(skip_serializing_if = "is_false")]
+    pub queried: bool,
     /// Reason why the agent cannot query the daemon. Absent if it can.
     pub problem: Option<String>,
     /// Error in the LBNodeAgent's `spec.bgp`. The daemon keeps its last valid configuration.

@@ -157,7 +157,7 @@ impl<'a> ClusterView<'a> {
     /// Returns the agents that hold at least one routed address.
     pub(crate) fn routing_agents(&self) -> impl Iterator<Item = (&str, &AgentView<'a>)> {
         let active = self.active_agents();
-        active.filter(|(_, agent)| agent.status.is_some_and(|status| status.routed > 0))
+        active.filter(|(_, agent)| agent.has_routed_vips())
     }
 
     /// Returns the agents that hold the routed address `ip`. This has to be computed, because an agent reports only how

@@ -622,7 +622,9 @@ async fn run_job(
             let read = spawn_blocking(move || kube_proxy::has_kernel_rules(host));
             JobResult::ProxyRules(read.await.unwrap_or_default())
         }
-        Job::ReadRoutes(daemon, vips) => JobResult::Routes(DaemonSnapshot::read(&daemon, vips).await),
+        Job::ReadRoutes(daemon, vips, families) => {
+            JobResult::Routes(DaemonSnapshot::read(&daemon, vips, &families).await)
+        }
     }
 }
 

@@ -13,9 +13,11 @@ use crate::view::ClusterView;
 pub struct SessionsReport {
     pub(crate) sessions: Vec<SessionRow>,
     pub(crate) without_daemon: Vec<String>,
-    /// Nodes without a routed VIP, whose agents don't query a routing daemon.
+    /// Nodes whose agents are too old to query the routing daemon without a routed VIP.
     #[serde(skip)]
-    idle_nodes: Vec<String>,
+    unqueried: Vec<String>,
+    #[serde(skip)]
+    without_neighbors: Vec<String>,
     #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
     pub(crate) failed_reads: Vec<String>,
 }
@@ -46,18 +48,20 @@ pub(crate) struct SessionRow {
 pub fn list_sessions(view: &ClusterView<'_>, node_prefix: Option<&str>) -> SessionsReport {
     let mut sessions = Vec::new();
     let mut without_daemon = Vec::new();
-    let mut idle_nodes = Vec::new();
+    let mut unqueried = Vec::new();
+    let mut without_neighbors = Vec::new();
     let prefix = node_prefix.unwrap_or_default();
     for (name, agent) in view.reporting_agents().filter(|(name, _)| name.starts_with(prefix)) {
-        let has_sessions = agent.routing_daemon().is_some_and(|daemon| !daemon.sessions.is_empty());
-        if !has_sessions && agent.status.is_some_and(|status| status.routed == 0) {
-            idle_nodes.push(name.to_owned());
-        }
-
         let Some(daemon) = agent.routing_daemon() else {
             without_daemon.push(name.to_owned());
             continue;
         };
+
+        if agent.has_unqueried_daemon() {
+            unqueried.push(name.to_owned());
+        } else if daemon.sessions.is_empty() && daemon.problem.is_none() {
+            without_neighbors.push(name.to_owned());
+        }
 
         if let Some(problem) = &daemon.problem {
             sessions.push(SessionRow {
@@ -87,7 +91,8 @@ pub fn list_sessions(view: &ClusterView<'_>, node_prefix: Option<&str>) -> Sessi
     SessionsReport {
         sessions,
         without_daemon,
-        idle_nodes,
+        unqueried,
+        without_neighbors,
         failed_reads: view.cluster.failed_read_messages(),
     }
 }
@@ -130,17 +135,15 @@ impl Report for SessionsReport {
             table.add_colored_row(cells, (!session.established).then_some(TextColor::Red));
         }
 
-        let mut without_daemon = self.without_daemon.clone();
-        without_daemon.retain(|node| !self.idle_nodes.contains(node));
-
         let mut text = if self.sessions.is_empty() {
             "no agent reports a BGP session\n".to_owned()
         } else {
             table.to_text(style)
         };
         for (heading, nodes) in [
-            ("no routing daemon", &without_daemon),
-            ("not queried, because they have no routed VIP", &self.idle_nodes),
+            ("no routing daemon", &self.without_daemon),
+            ("no BGP neighbour", &self.without_neighbors),
+            ("not checked, because their agents are too old", &self.unqueried),
         ] {
             if !nodes.is_empty() {
                 let _ = writeln!(text, "{heading}: {}", join_first(nodes, 8, ", "));

@@ -104,6 +104,10 @@ impl Finding {
         Self { scope, ..self }
     }
 
+    pub(super) fn with_severity(self, severity: Severity) -> Self {
+        Self { severity, ..self }
+    }
+
     /// Rules out one of the code's symptoms.
     pub(super) fn without_symptom(mut self, symptom: Symptom) -> Self {
         self.symptoms.retain(|it| *it != symptom);

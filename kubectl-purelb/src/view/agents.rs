@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::LBNodeAgent;
-use crds::lbnode::{DsrStatus, Interface, LBNodeStatus, RoutingDaemon};
+use crds::lbnode::{BgpSession, DsrStatus, Interface, LBNodeStatus, RoutingDaemon};
 use decisions::diagnosis::nodes::{REPORT_TTL, is_agent_down};
 use decisions::placement::api_cache::ApiCache;
 use decisions::placement::config::{self, ConfigError, NodeConfig};
@@ -96,6 +96,23 @@ impl AgentView<'_> {
 
     pub(crate) fn routing_daemon(&self) -> Option<&RoutingDaemon> {
         self.status?.routing_daemon.as_ref()
+    }
+
+    pub(crate) fn has_bgp_session(&self) -> bool {
+        let mut sessions = self.routing_daemon().into_iter().flat_map(|daemon| &daemon.sessions);
+        sessions.any(BgpSession::is_established)
+    }
+
+    /// Whether the node has a routing daemon whose sessions are unknown, because its agent is too old to query it
+    /// without routed VIPs.
+    pub(crate) fn has_unqueried_daemon(&self) -> bool {
+        let is_silent =
+            |daemon: &RoutingDaemon| !daemon.queried && daemon.sessions.is_empty() && daemon.problem.is_none();
+        self.routing_daemon().is_some_and(is_silent) && !self.has_routed_vips()
+    }
+
+    pub(crate) fn has_routed_vips(&self) -> bool {
+        self.status.is_some_and(|status| status.routed > 0)
     }
 
     /// Returns the subnets in which the node has an address, each as the interface name and the address with its prefix

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
-use crds::lbnode::{BgpSession, ElectionFlags, ElectionInputs};
+use crds::lbnode::{ElectionFlags, ElectionInputs};
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::conflict::ConflictDetector;
@@ -125,7 +125,7 @@ impl ClusterView<'_> {
         // program that the agents can't query may be advertising the routes.
         let needs_daemon = without
             .and_then(|node| self.agents.get(node))
-            .is_some_and(has_bgp_session);
+            .is_some_and(AgentView::has_bgp_session);
         let candidates: BTreeMap<String, CandidateNode> = remaining
             .map(|(name, agent)| (name.to_owned(), to_candidate(agent)))
             .collect();
@@ -252,14 +252,6 @@ impl ClusterView<'_> {
 
 fn election_inputs<'a>(agent: &AgentView<'a>) -> Option<&'a ElectionInputs> {
     agent.status?.election.as_ref()
-}
-
-fn has_bgp_session(agent: &AgentView<'_>) -> bool {
-    agent
-        .routing_daemon()
-        .into_iter()
-        .flat_map(|daemon| &daemon.sessions)
-        .any(BgpSession::is_established)
 }
 
 pub(super) fn to_candidate(agent: &AgentView<'_>) -> CandidateNode {

@@ -483,7 +483,7 @@ fn bgp_and_version_show_node_reports() {
     let mut cluster = healthy_cluster();
     assert_eq!(
         render_table(&bgp::list_sessions(&ClusterView::new(&cluster), None)),
-        "no agent reports a BGP session\nnot queried, because they have no routed VIP: a, b, c\n"
+        "no agent reports a BGP session\nno routing daemon: a, b, c\n"
     );
 
     agent_status(&mut cluster, 0).routing_daemon = Some(
@@ -494,6 +494,7 @@ fn bgp_and_version_show_node_reports() {
     );
     agent_status(&mut cluster, 0).routed = 1;
     agent_status(&mut cluster, 1).routed = 1;
+    agent_status(&mut cluster, 2).routing_daemon = Some(crds::lbnode::RoutingDaemon::default());
     let view = ClusterView::new(&cluster);
 
     assert_eq!(
@@ -501,7 +502,7 @@ fn bgp_and_version_show_node_reports() {
         "NODE  DAEMON  NEIGHBOUR  STATE   BFD      SINCE  PREFIXES  LAST ERROR
 a     BIRD    10.0.9.9   Active  unknown  –      –         –
 no routing daemon: b
-not queried, because they have no routed VIP: c
+not checked, because their agents are too old: c
 "
     );
     assert!(render_table(&bgp::list_routes(&view, None)).contains("a     1       0"));

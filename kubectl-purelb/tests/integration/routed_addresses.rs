@@ -197,7 +197,7 @@ fn pod_on_node_without_daemon_gets_a_warning() {
         assert!(list_problems(&cluster).contains("routing daemon"));
         assert!(check::check_cluster(&ClusterView::new(&cluster)).is_healthy(false));
 
-        // If there is no other Service, the daemon is not queried.
+        // If there is no other Service, an agent of 0.13.0 doesn't query the daemon.
         let status = agent_status(&mut cluster, 1);
         (status.routed, status.routing_daemon) = (0, Some(crds::lbnode::RoutingDaemon::default()));
         assert!(!codes(&cluster).contains(&"PLB450"), "BGP is not configured");

@@ -114,10 +114,15 @@ pub type SessionQueryResult = Result<Vec<SessionState>, String>;
 /// The number of prefixes sent to each neighbor, or `None` if it has no established session.
 pub type SentPrefixCounts = BTreeMap<String, Option<usize>>;
 
-/// Removes the sessions that are down and aren't needed for any of `vips`. With `address: gateway`, the node tries both
-/// IP families, even if the router and the pools only use one.
-pub fn without_unneeded_sessions(mut sessions: Vec<SessionState>, vips: &BTreeSet<IpAddr>) -> Vec<SessionState> {
-    sessions.retain(|session| session.exported.is_ok() || vips.iter().any(|ip| Family::of(*ip) == session.family));
+/// Removes the sessions that are down and aren't in one of the `needed` IP families. With `address: gateway`, the node
+/// tries both families, even if the router and the pools only use one.
+///
+/// Before the first routed VIP, the families that have an established session count as needed, or else both.
+pub fn without_unneeded_sessions(mut sessions: Vec<SessionState>, needed: &BTreeSet<Family>) -> Vec<SessionState> {
+    let established = sessions.iter().filter(|session| session.exported.is_ok());
+    let working: BTreeSet<Family> = established.map(|session| session.family).collect();
+    let needed = if needed.is_empty() { &working } else { needed };
+    sessions.retain(|session| session.exported.is_ok() || needed.is_empty() || needed.contains(&session.family));
     sessions
 }
 
@@ -158,6 +163,7 @@ fn neighbor_status(
 pub fn daemon_status(kind: DaemonKind, result: &SessionQueryResult, previous: Option<&RoutingDaemon>) -> RoutingDaemon {
     let mut status = RoutingDaemon {
         name: kind.to_string(),
+        queried: true,
         ..RoutingDaemon::default()
     };
     let sessions = match result {
@@ -659,6 +665,25 @@ mod tests {
                 debouncer.causes.values().eq(causes("new").values().flatten()),
                 "{debouncer:?}"
             );
+        }
+    }
+
+    #[test]
+    fn down_session_is_kept_only_if_its_family_is_needed() {
+        for (ipv4, needed, expected) in [
+            (Ok(""), &[Family::V4][..], "first second"),
+            (Ok(""), &[Family::V6], "first link-local"),
+            (Ok(""), &[], "first second"),
+            (Err("Idle"), &[], "first second link-local"),
+        ] {
+            let sessions = vec![
+                session("first", Family::V4, ipv4),
+                session("second", Family::V4, Err("Idle")),
+                session("link-local", Family::V6, Err("Idle")),
+            ];
+            let kept = without_unneeded_sessions(sessions, &needed.iter().copied().collect());
+            let neighbors: Vec<_> = kept.into_iter().map(|session| session.neighbor).collect();
+            assert_eq!(neighbors.join(" "), expected, "{needed:?}");
         }
     }
 

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bgp::status::DaemonSocket;
+use crds::Family;
 use crds::lbnode::LBNodeStatus;
 use daemon::ApiError;
 use dataplane::dsr::DsrCheckResult;
@@ -41,8 +42,8 @@ pub enum Job {
     CheckArp(Vec<UnnumberedSubnet>, usize),
     /// Look for kube-proxy's rules in the kernel.
     ReadProxyRules,
-    /// Ask the routing daemon whether it advertises these VIPs.
-    ReadRoutes(DaemonSocket, BTreeSet<IpAddr>),
+    /// Ask the routing daemon whether it advertises these VIPs, and has sessions in these IP families.
+    ReadRoutes(DaemonSocket, BTreeSet<IpAddr>, BTreeSet<Family>),
 }
 
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use liveness::timers::ISOLATION_PROBE_INTERVAL;
 
 use super::context::Context;
 use super::job::{Job, JobResult};
-use crate::report::bgp_monitor::DaemonMonitor;
+use crate::report::bgp_monitor::{DaemonMonitor, needed_families};
 use crate::report::lbnode_status::StatusWriteScheduler;
 
 /// The time between ARP checks in subnets where this node has no IP of its own. It matches the kernel's ARP
@@ -73,9 +73,10 @@ impl JobScheduler {
             jobs.push(lbnode_write_job(ctx, status.clone()));
         }
         if let Some(daemon) = &ctx.settings.routing_daemon
-            && self.routes.start_if_due(now, !inputs.routed.is_empty())
+            && self.routes.start_if_due(now)
         {
-            jobs.push(Job::ReadRoutes(daemon.clone(), inputs.routed.clone()));
+            let families = needed_families(&ctx.cluster, ctx.node_name(), inputs.routed);
+            jobs.push(Job::ReadRoutes(daemon.clone(), inputs.routed.clone(), families));
         }
 
         let gateway_check =

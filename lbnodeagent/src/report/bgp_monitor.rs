@@ -1,4 +1,4 @@
-//! Polls the routing daemon to find out whether it advertises the routed VIPs, and if not, why.
+//! Polls the routing daemon for its sessions, and to find out whether it advertises the routed VIPs, and if not, why.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,17 +15,17 @@ use bgp::status::{
 use crds::lbnode::RoutingDaemon;
 use crds::problem::ProblemSource;
 use crds::state::BfdSession;
+use crds::{Announce, Family};
 use decisions::Uptime;
+use decisions::placement::api_cache::ApiCache;
+use decisions::placement::plan::VipPolicy;
 use liveness::job_timer::JobTimer;
 use tokio::time::timeout;
 
 use crate::report::metrics::AgentMetrics;
 
-/// The time between queries while this node has routed VIPs.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// While this node has no routed VIPs, the time between checks for whether a daemon is installed.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct DaemonSnapshot {
@@ -40,15 +40,11 @@ pub struct DaemonSnapshot {
 }
 
 impl DaemonSnapshot {
-    /// Asks the daemon about `vips`. If there are none, only the daemon's files are read.
-    pub async fn read(daemon: &DaemonSocket, vips: BTreeSet<IpAddr>) -> Self {
-        let sessions = if vips.is_empty() {
-            Ok(Vec::new())
-        } else {
-            let result = timeout(QUERY_TIMEOUT, query_daemon(daemon)).await;
-            result.unwrap_or_else(|_| Err("no answer within five seconds".to_owned()))
-        };
-        let sessions = sessions.map(|sessions| without_unneeded_sessions(sessions, &vips));
+    /// Asks the daemon about `vips`, and about its sessions. See [`needed_families`] for `families`.
+    pub async fn read(daemon: &DaemonSocket, vips: BTreeSet<IpAddr>, families: &BTreeSet<Family>) -> Self {
+        let result = timeout(QUERY_TIMEOUT, query_daemon(daemon)).await;
+        let sessions = result.unwrap_or_else(|_| Err("no answer within five seconds".to_owned()));
+        let sessions = sessions.map(|sessions| without_unneeded_sessions(sessions, families));
 
         Self {
             kind: daemon.kind,
@@ -59,6 +55,20 @@ impl DaemonSnapshot {
             sessions,
         }
     }
+}
+
+/// The IP families in which a node needs BGP sessions: those of the routed VIPs that it holds, or would hold if a Pod
+/// moved there.
+pub(crate) fn needed_families(cluster: &ApiCache, node: &str, held: &BTreeSet<IpAddr>) -> BTreeSet<Family> {
+    let services = cluster.managed_services();
+    let mut families: BTreeSet<Family> = held.iter().map(|vip| Family::of(*vip)).collect();
+    let routed = services.iter().filter(|(_, it)| it.pool_type == Some(Announce::Remote));
+    for &vip in routed.flat_map(|(_, service)| &service.vips) {
+        if !families.contains(&Family::of(vip)) && VipPolicy::of(cluster.groups(), services, vip).selects(node) {
+            families.insert(Family::of(vip));
+        }
+    }
+    families
 }
 
 /// Schedules queries to the routing daemon, and turns their results into status and metrics.
@@ -75,10 +85,7 @@ pub struct DaemonMonitor {
 
 impl DaemonMonitor {
     /// Whether the caller should query the daemon now.
-    pub fn start_if_due(&mut self, now: Uptime, has_vips: bool) -> bool {
-        if has_vips {
-            self.next_poll = self.next_poll.min(now + POLL_INTERVAL);
-        }
+    pub fn start_if_due(&mut self, now: Uptime) -> bool {
         self.timer.try_start(now, Some(self.next_poll))
     }
 
@@ -91,16 +98,15 @@ impl DaemonMonitor {
         previous: Option<&RoutingDaemon>,
         metrics: &AgentMetrics,
     ) -> (Option<RoutingDaemon>, Option<BTreeMap<IpAddr, UnadvertisedCause>>) {
-        let was_queried = !snapshot.vips.is_empty();
         self.timer.finish(now);
-        self.next_poll = now + if was_queried { POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
-        self.has_answered |= was_queried && snapshot.sessions.is_ok();
+        self.next_poll = now + POLL_INTERVAL;
+        self.has_answered |= snapshot.sessions.is_ok();
 
         let (configuration_problem, source) = snapshot.configuration_problem.unzip();
         let daemon = (self.has_answered || snapshot.is_expected).then(|| RoutingDaemon {
             configuration_problem,
             problem_source: source.flatten(),
-            ..daemon_status(snapshot.kind, &snapshot.sessions, previous.filter(|_| was_queried))
+            ..daemon_status(snapshot.kind, &snapshot.sessions, previous)
         });
         let causes = match snapshot.causes {
             _ if daemon.is_none() => BTreeMap::new(),
@@ -108,7 +114,10 @@ impl DaemonMonitor {
             None => unadvertised_causes(&snapshot.vips, &snapshot.sessions),
         };
 
-        let sessions = snapshot.sessions.unwrap_or_default();
+        // The metrics raise alerts, so they leave out a session that is down until one of this node's VIPs needs it.
+        let held: BTreeSet<Family> = snapshot.vips.iter().map(|vip| Family::of(*vip)).collect();
+        let mut sessions = snapshot.sessions.unwrap_or_default();
+        sessions.retain(|session| session.exported.is_ok() || held.contains(&session.family));
         metrics.set_bgp_peers(&count_peers_by_state(&sessions));
         let previous_counts = std::mem::replace(&mut self.prefix_counts, count_prefixes_sent(&sessions));
         metrics.set_bgp_sessions(&self.prefix_counts, &previous_counts);

@@ -250,11 +250,9 @@ impl AgentMetrics {
             "not_advertised", self.unadvertised,
                 "Routed addresses on this node that its routing daemon does not advertise, by cause";
             "bgp_peers", self.peers,
-                "BGP neighbours of the node's routing daemon, by the state of their session, while there are routed \
-                 addresses";
+                "BGP neighbours of the node's routing daemon, by the state of their session";
             "bgp_session_up", self.session_up,
-                "1 for each BGP neighbour of the node's routing daemon with an established session, 0 for others, \
-                 while there are routed addresses";
+                "1 for each established BGP session, and 0 for each other session that the node's routed VIPs need";
             "bgp_prefixes_sent", self.prefixes_sent,
                 "Prefixes that the node's routing daemon sends to each BGP neighbour with an established session";
             "bfd_session_up", self.bfd_up, "1 for each BGP neighbour whose BFD session is up, 0 if it is down";

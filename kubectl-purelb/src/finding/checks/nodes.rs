@@ -5,7 +5,8 @@ use std::net::IpAddr;
 
 use crds::lbnode::DsrReason;
 use crds::problem::ProblemReason;
-use crds::{Family, LBNodeAgent, LBNodeStatus};
+use crds::servicegroup::Group;
+use crds::{Announce, Family, LBNodeAgent, LBNodeStatus};
 use decisions::diagnosis::nodes::{
     DOWN_SESSION_ADVICE, down_sessions, down_sessions_message, is_partitioned, partition_message, silent_daemon_message,
 };
@@ -21,6 +22,7 @@ use crate::finding::codes::{
     PLB212, PLB213, PLB214, PLB215, PLB216, PLB219, PLB220, PLB222, PLB223, PLB224, PLB228, PLB231, PLB232, PLB233,
 };
 use crate::finding::model::{Finding, Scope};
+use crate::finding::severity::Severity;
 use crate::output::render::{describe_dsr, join_first};
 use crate::view::{AgentLiveness, AgentView, ClusterView, Symptom};
 
@@ -358,11 +360,9 @@ fn check_bgp_sessions(view: &ClusterView<'_>) -> Vec<Finding> {
         let subject = Subject::node(name);
 
         if let Some(message) = silent_daemon_message(daemon) {
-            findings.push(
-                PLB210
-                    .finding(&subject, message)
-                    .with_scope(Scope::NextHop(name.into(), None)),
-            );
+            let finding = PLB210.finding(&subject, message);
+            let finding = finding.with_scope(Scope::NextHop(name.into(), None));
+            findings.push(finding.with_severity(bgp_fault_severity(view, name, agent)));
         }
 
         for session in down_sessions(daemon) {
@@ -380,11 +380,38 @@ fn check_bgp_sessions(view: &ClusterView<'_>) -> Vec<Finding> {
             findings.push(
                 PLB209
                     .finding(&subject, message)
-                    .with_scope(Scope::NextHop(name.into(), family)),
+                    .with_scope(Scope::NextHop(name.into(), family))
+                    .with_severity(bgp_fault_severity(view, name, agent)),
             );
         }
     }
     findings
+}
+
+/// A BGP fault is an error only once a VIP depends on the node. It is a mere note if the node isn't meant to advertise
+/// routes, because no routed group selects it, or because the cluster doesn't use BGP.
+fn bgp_fault_severity(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Severity {
+    if agent.has_routed_vips() {
+        return Severity::Error;
+    }
+
+    let is_routed = |group: &Group| match group.announce {
+        Announce::Local => false,
+        Announce::Remote => true,
+        Announce::Auto => group.is_external() || !group.pools().iter().all(|pool| view.is_pool_on_link(pool)),
+    };
+    let selects_node = |group: &str| {
+        let ranking = view.api_cache.groups().ranking(group);
+        ranking.is_none_or(|ranking| ranking.tier_of(name).is_some())
+    };
+    let mut routed = view.valid_groups().filter(|(_, group)| is_routed(group)).peekable();
+    let is_needed = if routed.peek().is_some() {
+        routed.any(|(group, _)| selects_node(group))
+    } else {
+        view.cluster.agent_configs.iter().any(|it| it.spec.bgp.is_some())
+            || agent.routing_daemon().is_some_and(|daemon| !daemon.sessions.is_empty())
+    };
+    if is_needed { Severity::Warning } else { Severity::Note }
 }
 
 /// Whether any LBNodeAgent has a BGP neighbor with `address: gateway`. Without that setting, a session with a

@@ -74,14 +74,11 @@ fn has_holder_with_daemon(view: &ClusterView<'_>, ip: IpAddr) -> bool {
     view.next_hops(ip).any(|(_, agent)| agent.routing_daemon().is_some())
 }
 
-/// Whether a node uses BGP. An agent reports its daemon's sessions only while it holds routed VIPs. For a node without
-/// routed VIPs, it is enough that the node has a daemon and that some LBNodeAgent configures BGP.
+/// Whether a node uses BGP. If its sessions are unknown, it is enough that some LBNodeAgent configures BGP.
 fn uses_bgp(view: &ClusterView<'_>, agent: &AgentView<'_>) -> bool {
-    let is_idle = agent.status.is_some_and(|status| status.routed == 0);
     let has_bgp_config = view.cluster.agent_configs.iter().any(|it| it.spec.bgp.is_some());
-    agent
-        .routing_daemon()
-        .is_some_and(|daemon| is_idle && has_bgp_config || !daemon.sessions.is_empty())
+    let has_sessions = agent.routing_daemon().is_some_and(|daemon| !daemon.sessions.is_empty());
+    has_sessions || has_bgp_config && agent.has_unqueried_daemon()
 }
 
 /// Whether another VIP's aggregated route covers this one. PLB437 and PLB438 report that case.

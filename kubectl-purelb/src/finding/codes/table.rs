@@ -216,13 +216,13 @@ codes! {
          node.kubernetes.io/exclude-from-external-load-balancers-`. Or set `ignoreExcludeLabel` in their LBNodeAgent.";
     PLB209 Error [NotAnnounced, NoPackets] "a BGP session is down"
         [Fails(BgpSessions)]
-        "Routers behind this neighbour do not learn this node's routed addresses."
+        "The neighbour doesn't learn this node's routed VIPs. If the node has none, this is a warning."
         "`kubectl purelb bgp sessions`"
         "Check the neighbour's address, the AS numbers and the password on both sides, and whether TCP port 179 is \
          open. See [routing](routing.md).";
     PLB210 Error [NotAnnounced, NoPackets] "a routing daemon does not answer its agent"
         [Fails(BgpSessions)]
-        "The agent connects to the daemon's socket on the node, and gets no answer."
+        "If the node has no routed VIPs, this is a warning."
         "`kubectl purelb bgp sessions` shows the error."
         "Start the daemon, or correct `lbnodeagent.routingDaemon`.";
     PLB211 Warning [RepliesLost] "every node answers ARP for every address"
