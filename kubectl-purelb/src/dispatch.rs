@@ -518,6 +518,10 @@ async fn run_drain(
     let node = nodes::find_node(&view, name)?.to_owned();
     drain::ensure_drainable(&view, &node)?;
 
+    // These come first, because the refusal below advises an eviction.
+    for risk in view.eviction_risks(&node) {
+        print_stderr(format!("warning: don't evict the Pods of {node} yet: {risk}"));
+    }
     if let Some(outage) = drain::predict_outage(&view, &node)? {
         ensure!(
             force,

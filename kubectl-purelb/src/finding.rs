@@ -37,6 +37,7 @@ pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     if has_agents && view.cluster.has_crds {
         findings.extend(checks::nodes::collect_findings(view));
         findings.extend(checks::node_subnets::collect_findings(view));
+        findings.extend(checks::next_move::collect_findings(view));
         findings.extend(check_routed_pools(view));
         findings.extend(checks::ipv6_routes::check_default_routes(view));
         findings.extend(checks::network_policies::collect_findings(view));
@@ -70,6 +71,7 @@ pub fn preinstall_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     findings.extend(checks::network_policies::collect_findings(view));
     findings.extend(checks::services::check_exposed_system_services(view));
     findings.extend(checks::source_ranges::check_before_install(view));
+    findings.extend(checks::next_move::check_pod_marking(view));
     findings.extend(checks::upgrade::collect_findings(view));
     if view.cluster.has_crds {
         findings.extend(checks::groups::check_ignored_groups(view));

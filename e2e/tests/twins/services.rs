@@ -152,6 +152,11 @@ impl Pool {
             .pool_field("gateway", gateways[1].clone());
         match self.vlan(Side::Ours) {
             Some(id) => group.local_field("interface", format!("eth0.{id}")),
+            // As the manual says, a pool that only one rack can announce selects that rack.
+            None if self == Self::Lan && setups.has("two-racks") => {
+                let first_rack = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["m", "w11"]});
+                group.field("nodeSelector", json!({"matchExpressions": [first_rack]}))
+            }
             None => group,
         }
     }

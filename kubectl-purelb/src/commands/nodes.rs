@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use crds::state::AgentState;
 use kube::ResourceExt;
 use serde::{Serialize, Serializer};
@@ -105,6 +105,9 @@ pub struct DrainSimulation {
     node: String,
     moves: Vec<SimulatedMove>,
     lost: Vec<OrphanedVip>,
+    /// What would fail once the node's Pods are evicted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -272,11 +275,15 @@ pub fn find_node<'v>(view: &'v ClusterView<'_>, prefix: &str) -> Result<&'v str>
 /// # Errors
 /// If there is no such node.
 pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimulation> {
-    anyhow::ensure!(
+    let node = find_node(view, prefix)?;
+    ensure!(
         view.cluster.was_read("lbnodes"),
         "the LBNodes can't be read, so the VIPs' owners are unknown"
     );
-    Ok(compare_elections(view, find_node(view, prefix)?))
+    Ok(DrainSimulation {
+        warnings: view.eviction_risks(node),
+        ..compare_elections(view, node)
+    })
 }
 
 /// Returns the addresses that no node would announce without `node`, each with the reason.
@@ -310,6 +317,7 @@ fn compare_elections(view: &ClusterView<'_>, node: &str) -> DrainSimulation {
         node: node.to_owned(),
         moves,
         lost,
+        warnings: Vec::new(),
     }
 }
 
@@ -368,6 +376,9 @@ pub(crate) fn render_simulation(drain: &DrainSimulation, style: TextStyle) -> St
 
     if drain.lost.is_empty() {
         add_line!(text, "  all its addresses remain announced");
+    }
+    for warning in &drain.warnings {
+        text += &style.paragraph(4, &format!("  warning: {warning}"));
     }
     text
 }

@@ -8,6 +8,7 @@ pub(crate) mod installation;
 pub(crate) mod ipv6_routes;
 pub(crate) mod network_plugins;
 pub(crate) mod network_policies;
+pub(crate) mod next_move;
 pub(crate) mod node_subnets;
 pub(crate) mod nodes;
 pub(crate) mod other_balancers;

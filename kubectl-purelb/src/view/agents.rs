@@ -90,8 +90,12 @@ impl AgentView<'_> {
     }
 
     pub(crate) fn has_working_tunnel(&self) -> bool {
+        self.has_tunnel() && !self.has_tunnel_problem()
+    }
+
+    pub(crate) fn has_tunnel_problem(&self) -> bool {
         let mut problems = self.status.into_iter().flat_map(|status| &status.problems);
-        self.has_tunnel() && !problems.any(|it| it.known_reason() == Some(crds::problem::ProblemReason::Tunnel))
+        problems.any(|it| it.known_reason() == Some(crds::problem::ProblemReason::Tunnel))
     }
 
     pub(crate) fn routing_daemon(&self) -> Option<&RoutingDaemon> {

@@ -57,7 +57,7 @@ impl ClusterView<'_> {
 
     /// Returns the active agents, except those on dead nodes. A dead node has to be filtered out, because its agent
     /// still counts as active for minutes after its last report.
-    fn reachable_agents(&self) -> impl Iterator<Item = (&str, &AgentView<'_>)> {
+    pub(super) fn reachable_agents(&self) -> impl Iterator<Item = (&str, &AgentView<'_>)> {
         self.active_agents().filter(|(name, _)| !self.dead_nodes.contains(name))
     }
 

@@ -336,6 +336,10 @@ codes! {
         "New connections work, but open ones can break when routers move them to another rack."
         "The `PROBLEM` column of `kubectl get lbnodes -n purelb`"
         "Follow the message. See [racks](racks.md#if-the-tunnel-is-broken).";
+    PLB234 Warning [] "the next drain or failover can break Services"
+        "A node lacks a group's interface, subnet or BGP session, or Cilium would keep using a dead node's Pods."
+        "`kubectl purelb nodes`"
+        "Follow the message. Nodes with a taint, or outside the group's `nodeSelector`, aren't reported.";
 
     // ServiceGroups.
     PLB301 Error [NoAddress, NotAnnounced] "no node has the subnet of a local group"
