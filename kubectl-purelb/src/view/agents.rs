@@ -38,6 +38,7 @@ pub enum AgentLiveness {
 
 /// A node and its agent.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct AgentView<'a> {
     pub node: Option<&'a Node>,
     /// The status in the node's LBNode.
@@ -53,6 +54,8 @@ pub struct AgentView<'a> {
     pub is_expected: bool,
     /// The node had an agent, but the DaemonSet no longer selects it, and its Pod is gone.
     pub is_removed: bool,
+    /// The node was taken out of service, and has then gone silent.
+    pub is_in_maintenance: bool,
     /// The agent's Pod.
     pub pod: Option<&'a Pod>,
 }
@@ -214,12 +217,42 @@ pub(super) fn collect_agents<'a>(cluster: &'a ClusterSnapshot, cache: &ApiCache)
             is_excluded,
             is_expected,
             is_removed: is_deselected && matches!(liveness, AgentLiveness::Stale(_) | AgentLiveness::Stopped),
+            is_in_maintenance: false,
             pod,
         };
         agents.insert(name.to_owned(), agent);
     }
     mark_renamed_nodes(cluster, &mut agents);
+    mark_nodes_in_maintenance(cluster, &mut agents);
     agents
+}
+
+/// Marks the drained nodes that are switched off. Their last reports become stale at once, so that the other agents
+/// don't appear to miss a gossip member.
+fn mark_nodes_in_maintenance(cluster: &ClusterSnapshot, agents: &mut BTreeMap<String, AgentView<'_>>) {
+    let renewed_at = |status: &LBNodeStatus| status.renewed.as_ref().map(|time| time.0);
+    let in_service = agents.values().filter(|agent| agent.can_announce());
+    let peers: Vec<&LBNodeStatus> = in_service.filter_map(|agent| agent.status).collect();
+
+    for agent in agents.values_mut() {
+        let (Some(node), Some(status)) = (agent.node, agent.status) else {
+            continue;
+        };
+        let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
+        // Control plane nodes may always have the exclusion label.
+        let is_worker = !node.labels().contains_key("node-role.kubernetes.io/control-plane");
+        let is_drained = agent.is_excluded && (is_cordoned || is_worker) && status.local == 0 && status.routed == 0;
+
+        // A node behind a firewall would report the loss of its peers too.
+        let has_lost_it =
+            |peer: &&LBNodeStatus| peer.members < status.members && renewed_at(peer) >= renewed_at(status);
+        let is_silent =
+            agent.liveness != AgentLiveness::Reporting || !peers.is_empty() && peers.iter().all(has_lost_it);
+        agent.is_in_maintenance = is_silent && (is_drained || is_cordoned && agent.is_node_down());
+        if agent.is_in_maintenance && agent.liveness == AgentLiveness::Reporting {
+            agent.liveness = AgentLiveness::Stale(renewed_at(status).map_or(0, |time| cluster.seconds_since(time)));
+        }
+    }
 }
 
 /// Finds the nodes that other agents report as dead. Reports from nodes that are themselves reported as dead are

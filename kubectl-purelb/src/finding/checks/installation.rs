@@ -290,6 +290,14 @@ fn check_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Opt
         return Some(check_removed_agent(view, name, agent));
     }
 
+    if agent.is_in_maintenance {
+        let message = format!(
+            "it is drained, and its agent is not running, which is normal while the node is off. Afterwards, run \
+             kubectl uncordon {name} and kubectl purelb undrain {name}"
+        );
+        return Some(PLB120.finding(Subject::node(name), message));
+    }
+
     let pod = match agent.pod {
         Some(pod) => {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());

@@ -143,10 +143,10 @@ codes! {
         "The message names them."
         "Run the command in the message.";
     PLB120 Note [NotAnnounced] "a node no longer has an agent"
-        "The DaemonSet's `nodeSelector`, affinity or tolerations now leave the node out. Its LBNode remains, so the \
+        "The node is drained and off, or the DaemonSet no longer selects it. Its LBNode remains, so the \
          `PureLBAgentDown` alert fires."
         "`kubectl get daemonset lbnodeagent -n purelb -o wide`"
-        "If that is intended, delete the LBNode. Otherwise, correct the node's labels or the chart's values.";
+        "If the agent won't return, delete the LBNode.";
     PLB121 Warning [] "a node keeps VIPs without an agent"
         "The DaemonSet no longer selects the node. Its agent left the VIPs there, because a move would have broken \
          connections. They work until they expire after 15 minutes, and then another node takes over."
