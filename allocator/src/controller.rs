@@ -452,6 +452,7 @@ impl Controller {
             }
         }
         events.report_limits(ctx, service, &parsed);
+        events.report_node_ports(ctx, service, &parsed);
         let is_misspelt = events.report_lints(ctx, service, &parsed);
         self.faults.set_misspelt(ctx, key, is_misspelt);
 

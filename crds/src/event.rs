@@ -85,6 +85,7 @@ reasons! {
     AnnouncementFailed
     PodsOutOfReach
     NoSourceRange
+    NodePortsOpen
     PortFilterFull
     LimitExceeded
     NotAdvertised

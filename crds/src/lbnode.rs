@@ -35,6 +35,8 @@ pub const MAX_HOST_ADDRESSES: usize = limits::HOST_ADDRESSES.max;
 pub const MAX_GATEWAYS: usize = limits::GATEWAYS.max;
 /// Maximum number of entries in [`LBNodeStatus::outdated_peers`].
 pub const MAX_OUTDATED_PEERS: usize = 8;
+/// Maximum number of entries in [`LBNodeStatus::truncated_source_ranges`].
+pub const MAX_TRUNCATED_VIPS: usize = 100;
 /// Maximum length in bytes of a single message or name in an LBNode.
 pub const MAX_TEXT_BYTES: usize = 512;
 /// Maximum length in bytes of [`LBNodeStatus::problem`], which joins all of a node's problem messages.
@@ -224,6 +226,9 @@ pub struct LBNodeStatus {
     /// VIP's IP family. Absent if an eBPF proxy may see the traffic first, or the kernel rejects the port filter.
     #[serde(skip_serializing_if = "is_false")]
     pub enforces_source_ranges: bool,
+    /// The first VIPs on which the port filter denies listed clients, because it has no room for all source ranges.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub truncated_source_ranges: Vec<String>,
     /// Recent VIP moves to this node, newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<VipMove>,

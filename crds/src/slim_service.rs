@@ -328,6 +328,8 @@ struct WirePort {
     protocol: Option<String>,
     #[serde(rename = "targetPort")]
     target: Option<IntOrString>,
+    #[serde(rename = "nodePort")]
+    node_port: Option<i32>,
 }
 
 impl From<WirePort> for ServicePort {
@@ -337,6 +339,7 @@ impl From<WirePort> for ServicePort {
         Self {
             name: port.name.filter(|name| name.len() <= MAX_PORT_NAME_BYTES),
             port: port.number,
+            node_port: port.node_port,
             protocol: port.protocol,
             target_port: port.target.filter(is_name),
             ..Self::default()

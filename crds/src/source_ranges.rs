@@ -23,6 +23,7 @@ pub(crate) const MAX_RANGES: usize = limits::SOURCE_RANGES.max;
 const MAX_RANGE_BYTES: usize = 64;
 /// A message names this many ranges, and only counts the rest.
 const MAX_NAMED_RANGES: usize = 4;
+const MAX_DESCRIBED_RANGES: usize = 16;
 
 /// The clients that one range can admit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,6 +178,14 @@ pub fn range_origin(service: &Service) -> Option<RangeOrigin> {
     }
 }
 
+/// Lists a Service's first source ranges as they are written, and says where they are.
+pub fn describe_ranges(service: &Service) -> Option<String> {
+    let origin = range_origin(service)?;
+    let field = field_ranges(service).iter().map(String::as_str);
+    let ranges = field.chain(annotation_ranges(service)).map(str::trim);
+    Some(format!("{} ({origin})", join_first(ranges, MAX_DESCRIBED_RANGES, ", ")))
+}
+
 /// Whether `loadBalancerSourceRanges` has more distinct ranges than the limit.
 pub fn exceeds_field_limit(service: &Service) -> bool {
     let ranges = field_ranges(service);
@@ -236,6 +245,15 @@ pub fn closed_vip_message(vip: IpAddr, origin: RangeOrigin, is_enforced: bool) -
              current agent with a working port filter. Add your clients' {family} ranges"
         )
     }
+}
+
+/// Says that the port filter of `nodes` has no room for all of a Service's ranges, and how to avoid the filter.
+pub fn truncated_ranges_message(nodes: &str, vip: IpAddr, origin: RangeOrigin) -> String {
+    let fix = match origin {
+        RangeOrigin::Annotation => "Move the ranges to spec.loadBalancerSourceRanges",
+        RangeOrigin::Field => "Remove the address from spec.externalIPs",
+    };
+    format!("The port filter of node {nodes} is full, so {vip} denies some clients that {origin} lists. {fix}")
 }
 
 /// Says how to open a Service's [`closed_family`].

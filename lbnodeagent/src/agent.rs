@@ -867,6 +867,7 @@ impl Agent {
                 .map(ToOwned::to_owned)
                 .collect(),
             enforces_source_ranges: self.port_filter.enforces_source_ranges(ctx),
+            truncated_source_ranges: self.port_filter.list_truncated_vips(ctx),
             pod_affinity: Some(self.dsr.pod_affinity().to_owned()),
             ..lbnode_status::build_status(&input)
         };

@@ -208,6 +208,11 @@ const SERVICE_EVENTS: EventSection = EventSection {
              or only in an annotation that the node can't enforce. The message says whether clients are refused.",
         ),
         warning_entry(
+            Reason::NodePortsOpen,
+            EventSource::Allocator,
+            "NodePorts bypass the Service's source ranges.",
+        ),
+        warning_entry(
             Reason::LimitExceeded,
             EventSource::Allocator,
             "The Service exceeds a [limit](limits.md).",

@@ -126,6 +126,14 @@ impl ServiceEventEmitter {
         }
     }
 
+    pub(super) fn report_node_ports(&mut self, ctx: &mut Context, service: &KeyedService, parsed: &ParsedService) {
+        let is_managed = matches!(parsed, ParsedService::Request(_) | ParsedService::Invalid(..));
+        match lint::lint_node_ports(service) {
+            Some(notice) if is_managed => self.emit_unless_known(self.is_starting, ctx, service, notice),
+            _ => self.reset_reason(&service.key, Reason::NodePortsOpen),
+        }
+    }
+
     /// Reports mistakes in a Service's annotations or class. Returns whether any of them is a misspelt name.
     pub(super) fn report_lints(&mut self, ctx: &mut Context, service: &KeyedService, parsed: &ParsedService) -> bool {
         let notice = match parsed {

@@ -14,7 +14,7 @@ use crds::lbnodeagent::HIDDEN_INTERFACE;
 use crds::record::ServiceRecord;
 use crds::service::{ingress, is_load_balancer};
 use crds::servicegroup::Group;
-use crds::{Announce, Family, ServiceKey, annotations, conflict};
+use crds::{Announce, Family, ServiceKey, annotations, conflict, source_ranges};
 use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::request::ParsedService;
 use decisions::endpoint_slice::UDP;
@@ -41,7 +41,7 @@ const MAX_LISTED_PORTS: usize = 6;
 
 /// The facts that `explain` shows, in display order. Each entry has a JSON label, a title, and a flag that marks the
 /// fact as a detail. For a healthy Service, details are shown only with `-o wide`.
-const FACT_TITLES: [(&str, &str, bool); 15] = [
+const FACT_TITLES: [(&str, &str, bool); 16] = [
     ("asked", "Request", true),
     ("given", "Address", false),
     ("group", "Group", false),
@@ -53,6 +53,7 @@ const FACT_TITLES: [(&str, &str, bool); 15] = [
     ("held back", "Held back", false),
     ("moved", "Moves", true),
     ("ports", "Ports", false),
+    ("allowed", "Allowed", false),
     ("traffic", "Endpoints", false),
     ("policy", "Policy", false),
     ("forwarding", "DSR", false),
@@ -623,6 +624,9 @@ fn add_endpoint_facts(
         format!("{port}/{protocol} → targetPort {target}")
     });
     facts.add("ports", join_first(ports, MAX_LISTED_PORTS, ", "));
+    if let Some(ranges) = source_ranges::describe_ranges(service) {
+        facts.add("allowed", ranges);
+    }
 
     let selector = view.cluster.full_specs.get(key).and_then(|spec| spec.selector.as_ref());
     let labels = selector.into_iter().flatten();

@@ -111,6 +111,8 @@ pub(crate) struct PortVerdict<'a> {
     /// Whether the failures are more than scanners or a rollout could explain. The overview commands report only
     /// conclusive failures.
     pub(crate) is_conclusive: bool,
+    /// Whether the failed attempts may all come from clients that the Service's source ranges drop.
+    pub(crate) may_be_denied: bool,
     /// The attempts that count towards [`MIN_ATTEMPTS`].
     evidence: u64,
     /// One of the Service's ports that gets replies.
@@ -150,7 +152,7 @@ impl PortVerdict<'_> {
     }
 
     fn fails_often(&self) -> bool {
-        self.is_conclusive || self.verdict > Verdict::Answered && self.failed >= MIN_ATTEMPTS
+        self.is_conclusive || self.verdict > Verdict::Answered && self.failed >= MIN_ATTEMPTS && !self.may_be_denied
     }
 
     /// Marks the verdict as inconclusive unless the port had enough attempts. Attempts on other ports don't count,
@@ -409,5 +411,6 @@ fn judge_period<'a>(nodes: &[NodeCounters<'a>], setup: &ServiceSetup<'_>, is_rec
         _ if worst == Verdict::Unacknowledged && result.failed < MIN_UNACKNOWLEDGED => (worst, Health::Unknown),
         _ => (worst, Health::Degraded),
     };
+    result.may_be_denied = result.verdict == Verdict::NoReply && setup.has_source_ranges;
     result
 }

@@ -328,6 +328,11 @@ impl PortFilterPlanner {
         self.truncated_vips.contains(&vip)
     }
 
+    /// The VIPs for which [`Self::has_truncated_ranges`] is true.
+    pub fn truncated_vips(&self) -> impl Iterator<Item = IpAddr> {
+        self.truncated_vips.iter().copied()
+    }
+
     /// Whether the table had no room for a VIP's exact ports.
     pub fn is_rounded(&self, vip: IpAddr) -> bool {
         self.rounded_vips.contains(&vip)

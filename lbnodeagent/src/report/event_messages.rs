@@ -139,12 +139,7 @@ pub fn unenforced_ranges(node: &str) -> Notice {
 }
 
 pub fn truncated_ranges(node: &str, ip: IpAddr, origin: RangeOrigin) -> Notice {
-    let fix = match origin {
-        RangeOrigin::Annotation => "Move the ranges to spec.loadBalancerSourceRanges",
-        RangeOrigin::Field => "Remove the address from spec.externalIPs",
-    };
-    let message =
-        format!("The port filter of node {node} is full, so {ip} denies some clients that {origin} lists. {fix}");
+    let message = source_ranges::truncated_ranges_message(node, ip, origin);
     Notice::warning(Reason::PortFilterFull, message)
 }
 

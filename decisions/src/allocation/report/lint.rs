@@ -9,7 +9,8 @@ use crds::list::join_first;
 use crds::record::ServiceRecord;
 use crds::service::{annotation, is_traffic_local};
 use crds::slim_service::MAX_PORTS;
-use crds::{Announce, Classes, limits, source_ranges};
+use crds::source_ranges::SourceRanges;
+use crds::{Announce, Classes, Family, ServiceKey, limits, source_ranges};
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 
@@ -20,6 +21,10 @@ use crate::allocation::request::{has_too_many_ports, overridden_load_balancer_ip
 
 /// The event lists this many warnings and only counts the rest, so that it stays short.
 const MAX_WARNINGS_PER_EVENT: usize = 5;
+/// Keeps the command within the 1,024 bytes of an event. The next warning covers the remaining ports.
+const MAX_PORTS_PER_PATCH: usize = 10;
+/// Stands for a NodePort that the API server has yet to allocate.
+pub const UNALLOCATED_NODE_PORT: i32 = 0;
 
 /// Like [`lint_metadata`], but assumes that the cluster has no ServiceGroups.
 pub fn lint_annotations(service: &Service) -> Option<Notice> {
@@ -91,6 +96,39 @@ pub fn lint_limits(service: &Service) -> Option<Notice> {
     ];
     let message = limits::exceeded_message("the Service", exceeded)?;
     Some(Notice::warning(Reason::LimitExceeded, message))
+}
+
+/// Builds a warning event if a Service restricts its clients, but has NodePorts, to which no source ranges apply.
+pub fn lint_node_ports(service: &Service) -> Option<Notice> {
+    source_ranges::range_origin(service)?;
+    let admits_all =
+        |ranges: SourceRanges| [Family::V4, Family::V6].map(|it| ranges.admitted_networks(it)) == [None, None];
+    let ports = service.spec.as_ref()?.ports.iter().flatten().enumerate();
+    let mut open: Vec<_> = ports
+        .filter_map(|(index, port)| Some((index, port.node_port?)))
+        .collect();
+    if open.is_empty() || SourceRanges::read(service).is_some_and(admits_all) {
+        return None;
+    }
+
+    open.retain(|(_, number)| *number != UNALLOCATED_NODE_PORT);
+    let message = if open.is_empty() {
+        "its NodePorts will admit every client, because source ranges don't apply to them. Set \
+         spec.allocateLoadBalancerNodePorts: false"
+            .to_owned()
+    } else {
+        let ServiceKey { namespace, name } = ServiceKey::of(service);
+        let removals = open.iter().take(MAX_PORTS_PER_PATCH);
+        let removals = removals.map(|(index, _)| format!(r#"{{"op":"remove","path":"/spec/ports/{index}/nodePort"}}"#));
+        format!(
+            "source ranges don't apply to NodePorts, so every client can connect to port {} of the nodes. To close \
+             them: kubectl patch service -n {namespace} {name} --type json -p \
+             '[{{\"op\":\"add\",\"path\":\"/spec/allocateLoadBalancerNodePorts\",\"value\":false}},{}]'",
+            join_first(open.iter().map(|(_, number)| number), 4, ", "),
+            removals.collect::<Vec<_>>().join(",")
+        )
+    };
+    Some(Notice::warning(Reason::NodePortsOpen, message))
 }
 
 /// If this installation ignores the annotation `key`, guesses which annotation the user meant.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::annotations::{FOREIGN_KEYS, KEY_PREFIX, LAST_ADDRESSES, MANAGED_KEYS};
 use crds::{LBNodeAgent, ServiceGroup, ServiceKey, SlimService};
+use decisions::allocation::report::lint::UNALLOCATED_NODE_PORT;
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -96,7 +97,7 @@ impl CheckedManifests {
 
     fn store_object(&mut self, kind: &str, object: Value) -> serde_json::Result<()> {
         match kind {
-            "Service" => self.services.push(serde_json::from_value::<SlimService>(object)?.0),
+            "Service" => self.services.push(parse_service(object)?),
             "ServiceGroup" => self.groups.push(serde_json::from_value(object)?),
             "LBNodeAgent" => self.agent_configs.push(serde_json::from_value(object)?),
             _ => {}
@@ -179,6 +180,16 @@ impl CheckedManifests {
     }
 }
 
+/// Parses a Service, and marks the ports that would get a NodePort.
+fn parse_service(object: Value) -> serde_json::Result<Service> {
+    let allocates = object.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
+    let SlimService(mut service) = serde_json::from_value(object)?;
+    for port in service.spec.iter_mut().flat_map(|spec| spec.ports.iter_mut().flatten()) {
+        port.node_port = port.node_port.or(allocates.then_some(UNALLOCATED_NODE_PORT));
+    }
+    Ok(service)
+}
+
 /// Copies the fields of a Service that the cluster has set.
 fn copy_live_fields(new: &mut Service, existing: &Service) {
     new.status.clone_from(&existing.status);
@@ -188,6 +199,13 @@ fn copy_live_fields(new: &mut Service, existing: &Service) {
         new.ip_families = new.ip_families.take().or_else(|| existing.ip_families.clone());
         if let (Some("SingleStack"), Some(families)) = (new.ip_family_policy.as_deref(), &mut new.ip_families) {
             families.truncate(1);
+        }
+
+        // `kubectl apply` keeps a NodePort, even with `allocateLoadBalancerNodePorts: false`.
+        let live = existing.ports.iter().flatten();
+        let node_ports: BTreeMap<i32, i32> = live.filter_map(|port| Some((port.port, port.node_port?))).collect();
+        for port in new.ports.iter_mut().flatten() {
+            port.node_port = node_ports.get(&port.port).copied().or(port.node_port);
         }
     }
 

@@ -24,7 +24,7 @@ use super::{gateways, source_ranges};
 use crate::finding::codes::{
     FindingCode, PLB109, PLB114, PLB115, PLB401, PLB402, PLB403, PLB404, PLB410, PLB411, PLB412, PLB413, PLB414,
     PLB415, PLB416, PLB417, PLB418, PLB419, PLB420, PLB422, PLB423, PLB424, PLB425, PLB426, PLB427, PLB429, PLB430,
-    PLB431, PLB432, PLB433, PLB434, PLB435, PLB439, PLB447, PLB448, PLB455,
+    PLB431, PLB432, PLB433, PLB434, PLB435, PLB439, PLB447, PLB448, PLB455, PLB457,
 };
 use crate::finding::model::Finding;
 use crate::output::render::{format_age, join_all, join_first, shell_command};
@@ -171,6 +171,7 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
     findings.extend(managed.vips.iter().filter_map(|vip| check_pod_nodes(view, key, vip)));
     let check_ranges = |vip| source_ranges::check_vip(view, key, managed.service, vip);
     findings.extend(managed.vips.iter().filter_map(check_ranges));
+    findings.extend(source_ranges::check_truncation(view, key, managed));
     let aggregation = check_aggregation(view, key, managed);
     findings.extend(aggregation.map(|(code, message)| code.finding(key, message)));
     findings.extend(managed.vips.iter().filter_map(|vip| check_group_exists(view, key, vip)));
@@ -195,6 +196,7 @@ fn check_settings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
     }
     findings.extend(source_ranges::check_annotation(view, key, managed.service));
     findings.extend(lint::lint_limits(managed.service).map(|warning| PLB455.finding(key, warning.message)));
+    findings.extend(lint::lint_node_ports(managed.service).map(|warning| PLB457.finding(key, warning.message)));
     if !matches!(managed.ownership, IngressOwnership::Overwritten { .. }) {
         findings.extend(check_pending(view, key, managed));
     }

@@ -8,9 +8,10 @@ use crds::source_ranges::{
 use crds::{Family, ServiceKey};
 use k8s_openapi::api::core::v1::Service;
 
-use crate::finding::codes::{PLB118, PLB124, PLB403, PLB453, PLB454};
+use crate::finding::codes::{PLB118, PLB124, PLB403, PLB453, PLB454, PLB455};
 use crate::finding::model::Finding;
-use crate::view::{AssignedVip, ClusterView};
+use crate::output::render::join_first;
+use crate::view::{AssignedVip, ClusterView, ServiceView};
 
 /// Reports a VIP if the Service has source ranges, but none in the VIP's IP family. The finding says whether external
 /// clients are refused as a result.
@@ -28,6 +29,20 @@ pub(crate) fn check_vip(
     let is_enforced = !has_other_proxy(view, key) && do_agents_enforce(view) == Some(true);
     let code = if is_enforced { PLB453 } else { PLB454 };
     Some(code.finding(key, closed_vip_message(vip.ip, range_origin(service)?, is_enforced)))
+}
+
+/// Reports a Service whose ranges didn't fit into a node's port filter, which all Services share.
+pub(crate) fn check_truncation(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Option<Finding> {
+    let origin = range_origin(managed.service)?;
+    managed.vips.iter().find_map(|vip| {
+        let ip = vip.ip.to_string();
+        let full = view
+            .agent_reports()
+            .filter(|(_, status)| status.truncated_source_ranges.contains(&ip));
+        let nodes = join_first(full.map(|(name, _)| name), 4, ", ");
+        (!nodes.is_empty())
+            .then(|| PLB455.finding(key, source_ranges::truncated_ranges_message(&nodes, vip.ip, origin)))
+    })
 }
 
 /// Reports a Service that relies on the annotation, if the port filter may not see its traffic.

@@ -48,6 +48,14 @@ pub(crate) fn describe_verdict(view: &ClusterView<'_>, key: &ServiceKey, port: &
     let name = format!("{}/{}{}", port.port, port.protocol, family.unwrap_or_default());
     let share = format!("{failed} of {attempts} connection attempts to {name} ({percent}%)");
     let passed = attempts.saturating_sub(failed);
+    if port.may_be_denied {
+        let period = view.counted_period(key, port.is_recent);
+        return format!(
+            "{passed} of {attempts} connections to {name} were answered in the {period}. The others got no reply, \
+             which is normal for clients outside the source ranges"
+        );
+    }
+
     let observed = match port.verdict {
         Verdict::Unknown | Verdict::NoNewConnections => format!("{name} had traffic, but no new connections"),
         Verdict::Answered if port.protocol != "TCP" => {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crds::event::Notice;
+use crds::lbnode::MAX_TRUNCATED_VIPS;
 use crds::problem::{NodeProblem, ProblemReason};
 use crds::slim_service::MAX_PORTS;
 use crds::source_ranges::RangeOrigin;
@@ -224,6 +225,21 @@ impl PortFilterController {
         self.precedes_proxy == Some(true) && ctx.tables.error(OwnedTable::Ports).is_none()
     }
 
+    fn is_sole_check(&self, ctx: &Context, vip: IpAddr, key: &ServiceKey, service: &ManagedService) -> bool {
+        let restriction = self.find_restriction(ctx, vip, key, service);
+        restriction.is_some_and(|it| it.check == RangeCheck::Sole)
+    }
+
+    /// The VIPs on which the filter denies some of the listed clients.
+    pub(crate) fn list_truncated_vips(&self, ctx: &Context) -> Vec<String> {
+        let denies_clients = |vip: &IpAddr| {
+            let mut services = ctx.cluster.managed_services().services_with_vip(*vip);
+            services.any(|(key, service)| self.is_sole_check(ctx, *vip, key, service))
+        };
+        let vips = self.filter.truncated_vips().filter(denies_clients);
+        vips.take(MAX_TRUNCATED_VIPS).map(|vip| vip.to_string()).collect()
+    }
+
     /// The warnings for a Service about one of its VIPs, which this node holds.
     pub(crate) fn warnings(
         &self,
@@ -249,12 +265,8 @@ impl PortFilterController {
             }
         }
 
-        let is_sole_check = || {
-            let restriction = self.find_restriction(ctx, vip, key, service);
-            restriction.is_some_and(|it| it.check == RangeCheck::Sole)
-        };
         if self.filter.has_truncated_ranges(vip)
-            && is_sole_check()
+            && self.is_sole_check(ctx, vip, key, service)
             && let Some(origin) = service.range_origin()
         {
             warnings.push(event_messages::truncated_ranges(ctx.node_name(), vip, origin));
