@@ -241,8 +241,8 @@ pub fn closed_vip_message(vip: IpAddr, origin: RangeOrigin, is_enforced: bool) -
         format!("{cause}, so {vip} refuses all clients outside the cluster. {remedy}")
     } else {
         format!(
-            "{cause}, so {vip} may be open to every client. Restricting it requires kube-proxy, no eBPF proxy, and a \
-             current agent with a working port filter. Add your clients' {family} ranges"
+            "{cause}, so {vip} may be open to every client. Closing it requires a working port filter, or Cilium's \
+             kube-proxy replacement. Add your clients' {family} ranges"
         )
     }
 }

@@ -698,6 +698,18 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
         facts.add("forwarding", nodes + state);
     }
 
+    let is_off = service_state.is_some() || by_status.iter().any(|(status, _)| status.moves_break_connections());
+    if let Some(owner) = owners.first().filter(|owner| service.has_pod_on(owner))
+        && is_off
+        && service.is_traffic_local
+        && service.endpoint_nodes.len() > 1
+    {
+        facts.add(
+            "forwarding",
+            format!("only the Pods on {owner} get traffic, because the policy is Local"),
+        );
+    }
+
     if mode == DsrMode::Auto && service_state.is_none() && !by_status.is_empty() {
         add_excluded_pods_fact(facts, view, service);
     }

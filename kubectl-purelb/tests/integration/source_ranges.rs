@@ -57,7 +57,7 @@ fn vip_is_called_closed_only_if_all_agents_enforce_it() {
 fn closed_vip_is_listed_beforehand() {
     for (ranges, cilium_mode, expected) in [
         ("['fd00::/8']", None, Some("10.0.0.2 will refuse")),
-        ("['fd00::/8']", Some("snat"), Some("10.0.0.2 may be open")),
+        ("['fd00::/8']", Some("snat"), Some("10.0.0.2 will refuse")),
         ("[10.0.0.0/8]", None, None),
     ] {
         let mut cluster = cluster_with_foreign("", ranges);

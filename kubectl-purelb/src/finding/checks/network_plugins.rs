@@ -148,7 +148,7 @@ fn check_calico_links(view: &ClusterView<'_>, detection: &CalicoDetection) -> Op
 fn check_cilium_masquerade(view: &ClusterView<'_>, family: Family, config: &str) -> Option<Finding> {
     let candidate = match family {
         Family::V4 => format!("prefers a public address of ServiceGroup {}", public_local_group(view)?),
-        Family::V6 if may_have_addresses(view, family, Announce::Local) => {
+        Family::V6 if may_have_addresses(view, family, Announce::Local) && !are_ipv6_pools_beside_node_ips(view) => {
             "can choose a local address of a Service".to_owned()
         }
         Family::V6 => return None,
@@ -158,6 +158,17 @@ fn check_cilium_masquerade(view: &ClusterView<'_>, family: Family, config: &str)
          when the address moves. Set bpf.masquerade=false or enable{family}Masquerade=false in Cilium's chart"
     );
     Some(PLB221.finding(Subject::object("ConfigMap", config), message))
+}
+
+/// Whether each local IPv6 pool is in the subnet of an InternalIP, which Cilium then prefers to the VIPs.
+fn are_ipv6_pools_beside_node_ips(view: &ClusterView<'_>) -> bool {
+    let node_ips: Vec<IpAddr> = view.cluster.nodes.iter().flat_map(internal_ips).collect();
+    let is_beside = |pool: &Pool| node_ips.iter().any(|ip| pool.subnet.contains(ip));
+    let is_safe = |group: &Group| {
+        let mut pools = group.pools().iter().filter(|pool| pool.range.family() == Family::V6);
+        !group_has_addresses(view, group, Family::V6, Announce::Local) || !group.is_external() && pools.all(is_beside)
+    };
+    view.valid_groups().next().is_some() && view.valid_groups().all(|(_, group)| is_safe(group))
 }
 
 /// Finds a `local` group whose VIPs Cilium may choose as a node's IP. That requires public IPv4 VIPs in a subnet in

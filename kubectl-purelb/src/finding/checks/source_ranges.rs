@@ -3,7 +3,8 @@
 
 use crds::service::{ingress, is_load_balancer};
 use crds::source_ranges::{
-    self, LEGACY_ANNOTATION, SourceRanges, closed_family, closed_vip_message, how_to_admit_clients, range_origin,
+    self, LEGACY_ANNOTATION, RangeOrigin, SourceRanges, closed_family, closed_vip_message, how_to_admit_clients,
+    range_origin,
 };
 use crds::{Family, ServiceKey};
 use k8s_openapi::api::core::v1::Service;
@@ -26,7 +27,8 @@ pub(crate) fn check_vip(
     }
 
     // All agents must enforce the ranges, because the VIP can move to any node that can announce it.
-    let is_enforced = !has_other_proxy(view, key) && do_agents_enforce(view) == Some(true);
+    let is_enforced =
+        !has_other_proxy(view, key) && (is_closed_by_cilium(view, service) || do_agents_enforce(view) == Some(true));
     let code = if is_enforced { PLB453 } else { PLB454 };
     Some(code.finding(key, closed_vip_message(vip.ip, range_origin(service)?, is_enforced)))
 }
@@ -50,6 +52,11 @@ pub(crate) fn check_annotation(view: &ClusterView<'_>, key: &ServiceKey, service
     restricting_annotation(service)?;
     let is_bypassed = has_ebpf_proxy(view) || has_other_proxy(view, key) || do_agents_enforce(view) == Some(false);
     is_bypassed.then(|| PLB403.finding(key, source_ranges::unenforced_annotation_warning()))
+}
+
+/// Unlike kube-proxy, Cilium applies the field's ranges to both IP families.
+fn is_closed_by_cilium(view: &ClusterView<'_>, service: &Service) -> bool {
+    has_ebpf_proxy(view) && range_origin(service) == Some(RangeOrigin::Field)
 }
 
 fn has_other_proxy(view: &ClusterView<'_>, key: &ServiceKey) -> bool {
@@ -120,10 +127,10 @@ pub(crate) fn predict_closed_vip(view: &ClusterView<'_>, service: &Service) -> O
     };
 
     let cause = format!("{} has no {family} range", range_origin(service)?);
-    Some(if has_ebpf_proxy(view) {
+    Some(if has_ebpf_proxy(view) && !is_closed_by_cilium(view, service) {
         format!("{cause}, so with Cilium's proxy {vip} may be open to every client. Add your clients' {family} ranges")
     } else {
         let remedy = how_to_admit_clients(family);
-        format!("{cause}, so with kube-proxy {vip} will refuse all clients outside the cluster. {remedy}")
+        format!("{cause}, so {vip} will refuse all clients outside the cluster. {remedy}")
     })
 }

@@ -10,7 +10,7 @@ use crds::problem::{NodeProblem, ProblemReason};
 use crds::slim_service::MAX_PORTS;
 use crds::source_ranges::RangeOrigin;
 use crds::{Family, ServiceKey};
-use dataplane::kube_proxy::{ProxyProbeResult, has_leftover_rules};
+use dataplane::kube_proxy::{ProxyProbeResult, has_cilium, has_leftover_rules};
 use dataplane::owned_table::OwnedTable;
 use dataplane::port_filter::client_links::client_links;
 use dataplane::port_filter::external_ips::{ExternalIpIndex, ExternalIpService};
@@ -32,6 +32,7 @@ use crate::agent::full_sync_result::FullSyncResult;
 use crate::report::event_messages;
 
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the node")]
 pub(crate) struct PortFilterController {
     filter: PortFilterPlanner,
     load_balancers: ExternalIpIndex,
@@ -44,6 +45,8 @@ pub(crate) struct PortFilterController {
     has_kube_proxy: bool,
     /// Whether clients' packets reach nftables before the Service proxy. `None` until the proxy has been identified.
     precedes_proxy: Option<bool>,
+    /// Whether Cilium replaces kube-proxy. Unlike kube-proxy, it closes an IP family that has no source range.
+    has_cilium_proxy: bool,
     /// Whether all VIPs have been reconciled at least once. Until then, the previous agent's table is left in place.
     is_synced: bool,
     /// Whether every VIP's elements depend on its endpoints, because the node has host ports.
@@ -103,6 +106,7 @@ impl PortFilterController {
         let is_proxy_known = self.has_kube_proxy || answer.is_some() || ctx.job_results.has_proxy_rules.is_some();
         let visibility = traffic_inputs::visibility(self.has_kube_proxy, kernel);
         self.precedes_proxy = is_proxy_known.then_some(visibility == Visibility::Visible);
+        self.has_cilium_proxy = !self.has_kube_proxy && has_cilium(kernel);
 
         self.node_addresses = kernel.foreign_addresses();
         self.node_addresses.insert(ctx.settings.host);
@@ -256,12 +260,9 @@ impl PortFilterController {
             if !is_enforced && service.is_restricted_by_annotation(vip) {
                 warnings.push(event_messages::unenforced_ranges(ctx.node_name()));
             } else if service.is_closed_on(vip) {
-                warnings.push(event_messages::no_source_range(
-                    ctx.node_name(),
-                    vip,
-                    origin,
-                    is_enforced,
-                ));
+                let is_closed =
+                    is_enforced || self.has_cilium_proxy && origin == RangeOrigin::Field && !service.has_other_proxy;
+                warnings.push(event_messages::no_source_range(ctx.node_name(), vip, origin, is_closed));
             }
         }
 
