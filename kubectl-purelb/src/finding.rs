@@ -21,7 +21,8 @@ pub(crate) use self::checks::source_ranges::{
     predict_closed_vip, predict_enforced_annotation, predict_unenforced_annotation,
 };
 pub(crate) use self::checks::traffic::{
-    ProblemCounts, describe_failing_services, describe_missing_endpoints, describe_verdict, list_failing_ports,
+    ProblemCounts, describe_failing_services, describe_missing_endpoints, describe_no_problems, describe_verdict,
+    list_failing_ports,
 };
 use crate::view::ClusterView;
 

@@ -171,6 +171,11 @@ impl<'a> ClusterView<'a> {
             .filter(move |(name, _)| !is_known || is_routed_by(name))
     }
 
+    /// Whether any node has an established BGP session. If not, it is unknown whether routers know the routed VIPs.
+    pub(crate) fn has_bgp_session(&self) -> bool {
+        self.reporting_agents().any(|(_, agent)| agent.has_bgp_session())
+    }
+
     /// Whether any node has a subnet that contains the whole pool.
     pub(crate) fn is_pool_on_link(&self, pool: &Pool) -> bool {
         let agents = self.active_agents();

@@ -173,6 +173,9 @@ pub struct RoutesReport {
 struct NodeRoutesRow {
     node: String,
     routed: u32,
+    /// Without a routing daemon, it is unknown whether the node's routed VIPs are advertised.
+    #[serde(skip)]
+    has_daemon: bool,
     unadvertised: Vec<UnadvertisedRoute>,
 }
 
@@ -196,6 +199,7 @@ pub fn list_routes(view: &ClusterView<'_>, node_prefix: Option<&str>) -> RoutesR
         NodeRoutesRow {
             node: name.to_owned(),
             routed: status.routed,
+            has_daemon: status.routing_daemon.is_some(),
             unadvertised: unadvertised.collect(),
         }
     });
@@ -221,7 +225,13 @@ impl Report for RoutesReport {
         for node in &self.nodes {
             let routed = node.routed.to_string();
             if node.unadvertised.is_empty() {
-                table.add_row([&node.node, &routed, "0", ""]);
+                let is_known = node.has_daemon || node.routed == 0;
+                let [count, reason] = if is_known {
+                    ["0", ""]
+                } else {
+                    ["unknown", "no routing daemon"]
+                };
+                table.add_row([&node.node, &routed, count, reason]);
             }
             for route in &node.unadvertised {
                 let cells = [&node.node, &routed, &route.address, &route.message];

@@ -4,8 +4,11 @@ pub(crate) mod manifest_effects;
 pub mod manifests;
 pub mod traffic;
 
+use crds::Announce;
 use crds::service::{ingress, is_load_balancer};
+use crds::servicegroup::Group;
 use decisions::allocation::service_status::ingress_ownership::foreign_entries;
+use decisions::diagnosis::nodes::down_sessions;
 use serde::Serialize;
 use strum::IntoEnumIterator as _;
 
@@ -17,8 +20,10 @@ use super::check::traffic::TrafficReport;
 use crate::cluster::snapshot::{ClusterSnapshot, without_group_references};
 use crate::finding::FindingArea::{Groups, Installation, Nodes, Services};
 use crate::finding::{self, Check, CodeProperty, Finding, FindingArea, FindingCode, ProblemCounts, Severity};
-use crate::output::render::{Report, TextColor, TextStyle, add_line, failed_read_lines, pluralize};
-use crate::view::{AgentView, ClusterView};
+use crate::output::render::{
+    Report, TextColor, TextStyle, add_line, failed_read_lines, join_first, pluralize, text_if,
+};
+use crate::view::{AgentLiveness, AgentView, AnnouncementState, ClusterView};
 
 const MAX_FINDINGS_PER_CODE: usize = 10;
 
@@ -40,6 +45,9 @@ pub struct CheckReport {
     pub findings: Vec<Finding>,
     #[serde(skip)]
     passed: Vec<(FindingArea, String)>,
+    /// What the plugin can't verify in this cluster, even with all permissions.
+    #[serde(skip)]
+    unverified: Vec<String>,
     #[serde(rename = "notAsked")]
     pub(crate) failed_reads: Vec<String>,
     /// Why the traffic of some nodes wasn't checked.
@@ -69,6 +77,7 @@ impl CheckReport {
             notes: Severity::Note.count_in(&findings),
             findings,
             passed,
+            unverified: Vec::new(),
             failed_reads: cluster.failed_read_messages(),
             traffic_gaps: Vec::new(),
             files: None,
@@ -105,17 +114,35 @@ impl CheckReport {
 
         let checked = self.files.as_ref().map(|files| files.checked);
         let scope = checked.map(|count| format!(" with {}", pluralize(count, "checked object")));
-        style.paint(TextColor::Green, &format!("all is well{}", scope.unwrap_or_default()))
+        let is_complete = self.failed_reads.is_empty();
+        let (summary, color) =
+            finding::describe_no_problems(&scope.unwrap_or_default(), is_complete, &self.traffic_gaps);
+        style.paint(color, &summary)
     }
 }
 
 pub fn check_cluster(view: &ClusterView<'_>) -> CheckReport {
     let findings = finding::collect_findings(view);
     let passed = passed_area_summaries(view, &findings);
-    CheckReport {
-        traffic_gaps: view.traffic_gaps(),
-        ..CheckReport::new(findings, passed, view.cluster)
+    let mut report = CheckReport::new(findings, passed, view.cluster);
+    report.traffic_gaps = view.traffic_gaps();
+
+    let unqueried = view
+        .reporting_agents()
+        .filter(|(_, agent)| agent.has_unqueried_daemon());
+    let nodes = join_first(unqueried.map(|(name, _)| name), 4, ", ");
+    if !nodes.is_empty() {
+        let gap =
+            format!("the BGP sessions of {nodes}, whose agents query them only for routed VIPs. Upgrade the agents");
+        report.failed_reads.push(gap);
     }
+
+    let mut vips = view.services.values().flat_map(|managed| &managed.vips);
+    if !view.has_bgp_session() && vips.any(|vip| matches!(vip.announcement, AnnouncementState::Routed { .. })) {
+        let gap = "whether routers have routes to the routed VIPs, because no agent reports an established BGP session";
+        report.unverified.push(gap.to_owned());
+    }
+    report
 }
 
 pub fn check_before_install(view: &ClusterView<'_>) -> CheckReport {
@@ -211,9 +238,10 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
         return passed;
     }
 
+    let reporting = view.reporting_agents().count();
     // A check passes if its resources were read, and no finding fails it.
     let mut add = |area: FindingArea, resources: &[&str], check: Check, text: &str| {
-        let is_known = |resource: &&str| cluster.was_read(resource) && (*resource != "lbnodes" || cluster.has_agents());
+        let is_known = |resource: &&str| cluster.was_read(resource) && (*resource != "lbnodes" || reporting > 0);
         if resources.iter().all(is_known) && passes(check, findings) {
             passed.push((area, text.to_owned()));
         }
@@ -223,7 +251,6 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
     let text = lease.map(|lease| format!("{} is active (Lease renewed {} s ago)", lease.holder, lease.age_seconds));
     let text = text.unwrap_or_default();
     add(Installation, &["leases"], Check::Allocator, &text);
-    let reporting = view.reporting_agents().count();
     let text = format!("{} running, all of the same version", pluralize(reporting, "agent"));
     add(Installation, &["lbnodes"], Check::Agents, &text);
     if !has_foreign_services(view) {
@@ -232,36 +259,71 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
 
     let text = format!("each agent receives gossip from all {reporting}");
     add(Nodes, &["lbnodes"], Check::Gossip, &text);
-    let text = "an LBNodeAgent applies to every node and names existing interfaces";
-    add(Nodes, &["lbnodeagents", "nodes", "lbnodes"], Check::AgentConfigs, text);
-    let daemons = view.agents.values().filter_map(AgentView::routing_daemon).count();
-    if daemons > 0 {
-        let daemons = pluralize(daemons, "routing daemon");
-        let text = format!("the sessions of {daemons} are established");
+    let is_unread = |agent: &AgentView<'_>| agent.is_expected && agent.liveness != AgentLiveness::Reporting;
+    let interfaces = text_if(!view.agents.values().any(is_unread), " and names existing interfaces");
+    let text = format!("an LBNodeAgent applies to every node{interfaces}");
+    add(Nodes, &["lbnodeagents", "nodes", "lbnodes"], Check::AgentConfigs, &text);
+
+    let daemons = view.reporting_agents().filter_map(|(_, agent)| agent.routing_daemon());
+    let established = daemons.filter(|daemon| !daemon.sessions.is_empty() && down_sessions(daemon).next().is_none());
+    if let count @ 1.. = established.count() {
+        let text = format!("the sessions of {} are established", pluralize(count, "routing daemon"));
         add(Nodes, &["lbnodes"], Check::BgpSessions, &text);
     }
 
-    let text = match view.valid_groups().count() {
-        1 => "1 group has addresses that nodes can announce".to_owned(),
-        several => format!("{several} groups have addresses that nodes can announce"),
-    };
-    add(Groups, &["servicegroups", "lbnodes"], Check::Groups, &text);
-
-    if view.services.values().all(|managed| managed.pending.is_none()) {
-        let text = match view.services.len() {
-            1 => "1 Service has its requested VIPs".to_owned(),
-            several => format!("{several} Services have their requested VIPs"),
-        };
-        add(Services, &["services"], Check::Allocation, &text);
+    let usable = view.valid_groups().filter(|(_, group)| can_announce(view, group));
+    if let Some(groups) = count_of(usable.count(), view.valid_groups().count(), "group", ["has", "have"]) {
+        let text = format!("{groups} addresses that nodes can announce");
+        add(Groups, &["servicegroups", "lbnodes"], Check::Groups, &text);
     }
-    let text = match view.services_by_address().len() {
-        1 => "1 VIP is announced".to_owned(),
-        several => format!("{several} VIPs are announced"),
-    };
-    if cluster.has_agents() {
-        add(Services, &["services"], Check::Announcement, &text);
+
+    let services = || view.services.values();
+    let served = services().filter(|managed| !managed.vips.is_empty() && !managed.has_unapplied_request());
+    if let Some(served) = count_of(
+        served.count(),
+        view.services.len(),
+        "Service",
+        ["has its", "have their"],
+    ) && services().all(|managed| managed.pending.is_none())
+    {
+        add(
+            Services,
+            &["services"],
+            Check::Allocation,
+            &format!("{served} requested VIPs"),
+        );
+    }
+
+    let by_address = view.services_by_address();
+    let has_bgp_session = view.has_bgp_session();
+    let vips = by_address
+        .values()
+        .filter_map(|holders| Some(&holders.first()?.1.announcement));
+    let announced = vips.filter(|state| state.is_announced() && (has_bgp_session || !state.is_routed()));
+    if let Some(vips) = count_of(announced.count(), by_address.len(), "VIP", ["is", "are"]) {
+        add(
+            Services,
+            &["services", "lbnodes"],
+            Check::Announcement,
+            &format!("{vips} announced"),
+        );
     }
     passed
+}
+
+/// Whether the nodes' reports show that they can announce all of a group's pools.
+fn can_announce(view: &ClusterView<'_>, group: &Group) -> bool {
+    let is_routable = group.announce != Announce::Local && view.has_bgp_session();
+    let mut pools = group.pools().iter().peekable();
+    pools.peek().is_some() && pools.all(|pool| is_routable || view.is_pool_on_link(pool))
+}
+
+/// Begins a sentence such as `2 of 3 VIPs are`, or returns `None` if nothing passed. The verbs are the singular and the
+/// plural.
+fn count_of(passed: usize, total: usize, noun: &str, [singular, plural]: [&str; 2]) -> Option<String> {
+    let part = text_if(passed < total, format!("{passed} of "));
+    let verb = if passed == 1 { singular } else { plural };
+    (passed > 0).then(|| format!("{part}{} {verb}", pluralize(total, noun)))
 }
 
 impl Report for CheckReport {
@@ -284,6 +346,7 @@ impl Report for CheckReport {
         }
 
         text.push_str(&failed_read_lines(&self.failed_reads, style));
+        text.push_str(&failed_read_lines(&self.unverified, style));
         let note = Severity::Note.painted_symbol(style);
         for gap in &self.traffic_gaps {
             text += &style.paragraph(2, &format!("{note} traffic counters are {gap}"));

@@ -52,6 +52,10 @@ pub struct StatusReport {
     pub(crate) worst_finding: Option<String>,
     #[serde(skip)]
     pub(crate) has_agents: bool,
+    #[serde(skip)]
+    knows_lease: bool,
+    #[serde(skip)]
+    knows_agents: bool,
 }
 
 #[skip_serializing_none]
@@ -187,6 +191,9 @@ pub(crate) struct RoutingSummary {
     sessions: usize,
     established: usize,
     addresses: usize,
+    /// The number of daemons whose sessions are unknown.
+    #[serde(skip)]
+    unqueried: usize,
 }
 
 impl RoutingSummary {
@@ -197,7 +204,11 @@ impl RoutingSummary {
             .map(|(name, nodes)| format!("{name} on {}", pluralize(*nodes, "node")));
         let daemons = join_all(daemons, ", ") + &text_if(self.daemons.is_empty(), "no routing daemon found");
         let sessions = format!("{}/{} sessions", self.established, self.sessions);
-        format!("{daemons}, {sessions} · {} routed", self.addresses)
+        let unqueried = text_if(
+            self.unqueried > 0,
+            format!(", {} not checked", pluralize(self.unqueried, "node")),
+        );
+        format!("{daemons}, {sessions}{unqueried} · {} routed", self.addresses)
     }
 }
 
@@ -238,6 +249,8 @@ pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
         failed_reads: view.cluster.failed_read_messages(),
         worst_finding: worst.map(ToString::to_string),
         has_agents: view.cluster.has_agents(),
+        knows_lease: view.cluster.was_read("leases"),
+        knows_agents: view.cluster.was_read("lbnodes"),
     }
 }
 
@@ -341,7 +354,13 @@ fn summarize_dsr(view: &ClusterView<'_>) -> Vec<DsrSummary> {
 }
 
 fn summarize_routing(view: &ClusterView<'_>) -> RoutingSummary {
-    let mut summary = RoutingSummary::default();
+    let unqueried = view
+        .reporting_agents()
+        .filter(|(_, agent)| agent.has_unqueried_daemon());
+    let mut summary = RoutingSummary {
+        unqueried: unqueried.count(),
+        ..RoutingSummary::default()
+    };
     for daemon in view.reporting_agents().filter_map(|(_, agent)| agent.routing_daemon()) {
         let established = daemon.sessions.iter().filter(|session| session.is_established());
         *summary.daemons.entry(daemon.name.clone()).or_default() += 1;
@@ -393,11 +412,9 @@ impl StatusReport {
             failing_services: self.failing_services,
             services_without_endpoints: self.services_without_endpoints,
         };
-        match counts.summarize(detail) {
-            Some(summary) => summary,
-            None if self.traffic_gaps.is_empty() => ("all is well".to_owned(), TextColor::Green),
-            None => ("all is well, but traffic is unchecked".to_owned(), TextColor::Bold),
-        }
+        let is_complete = self.failed_reads.is_empty() && self.routing.unqueried == 0;
+        let summary = counts.summarize(detail);
+        summary.unwrap_or_else(|| finding::describe_no_problems("", is_complete, &self.traffic_gaps))
     }
 
     fn headline(&self, style: TextStyle) -> String {
@@ -414,8 +431,14 @@ impl Report for StatusReport {
     fn to_text(&self, style: TextStyle) -> String {
         let mut text = terminal_line(&self.headline(style));
         let mut add = |label: &str, value: &str| add_line!(text, "  {label:<12}{value}");
-        add("allocator", &self.allocator.describe(style));
-        if self.has_agents {
+        if self.knows_lease {
+            add("allocator", &self.allocator.describe(style));
+        } else {
+            add("allocator", "unknown");
+        }
+        if self.has_agents && !self.knows_agents {
+            add("agents", "unknown");
+        } else if self.has_agents {
             add("agents", &self.agents.describe(style));
         } else {
             add("agents", "none installed: another program announces the addresses");

@@ -317,7 +317,12 @@ impl VipRow {
             }
             AnnouncementState::Routed { remark } => {
                 self.routed_by = Some(view.next_hops(vip.ip).count());
-                (remark.is_none(), remark.as_deref().unwrap_or("ok, routed").to_owned())
+                let state = if view.has_bgp_session() {
+                    "ok, routed"
+                } else {
+                    "routed, not checked"
+                };
+                (remark.is_none(), remark.as_deref().unwrap_or(state).to_owned())
             }
             AnnouncementState::Nobody { message, .. } => (false, format!("not announced: {message}")),
             AnnouncementState::Unreported => (true, "not announced yet".to_owned()),

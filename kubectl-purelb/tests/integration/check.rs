@@ -33,7 +33,7 @@ Services
   √ 1 Service has its requested VIPs
   √ 1 VIP is announced
 · traffic counters are not available: cannot read the agent's state: no running Pod was found
-all is well
+all is well, but traffic is unchecked
 "
     );
 }

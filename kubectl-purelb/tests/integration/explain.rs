@@ -134,7 +134,11 @@ fn support_bundle_has_reports_objects_and_state() {
             .map(|file| file.text.as_str())
     };
 
-    assert!(file_text("check.txt").unwrap().ends_with("all is well\n"));
+    assert!(
+        file_text("check.txt")
+            .unwrap()
+            .ends_with("all is well, but traffic is unchecked\n")
+    );
     assert!(file_text("objects/services.yaml").unwrap().contains("name: web"));
     assert!(file_text("state/agent-a.yaml").unwrap().contains("standby: b"));
     assert!(file_text("state/allocator-a.yaml").unwrap().contains("leads: true"));

@@ -86,6 +86,20 @@ pub(crate) fn describe_missing_endpoints(count: usize) -> String {
     format!("{} without endpoints", pluralize(count, "Service"))
 }
 
+/// The summary if nothing is wrong. `scope` says what was checked, and `is_complete` whether all of it could be read.
+pub(crate) fn describe_no_problems(scope: &str, is_complete: bool, traffic_gaps: &[String]) -> (String, TextColor) {
+    if !is_complete {
+        (
+            format!("no problem found{scope}, but not everything was checked"),
+            TextColor::Bold,
+        )
+    } else if traffic_gaps.is_empty() {
+        (format!("all is well{scope}"), TextColor::Green)
+    } else {
+        (format!("all is well{scope}, but traffic is unchecked"), TextColor::Bold)
+    }
+}
+
 /// The counts of all problems that prevent an overview command from saying "all is well".
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProblemCounts {
