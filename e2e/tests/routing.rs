@@ -28,6 +28,7 @@ mod neighbor_options;
 mod outage_alert;
 mod overlaps;
 mod password_rotation;
+mod patch_day;
 mod rack_tunnel;
 mod racks;
 mod router_guide;

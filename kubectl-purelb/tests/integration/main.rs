@@ -24,6 +24,7 @@ mod moved_routes;
 mod network_faults;
 mod network_plugins;
 mod network_policies;
+mod next_move;
 mod node_subnets;
 mod other_balancers;
 mod preemption;

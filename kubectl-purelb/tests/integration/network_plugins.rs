@@ -202,11 +202,13 @@ fn cilium_masquerade_is_reported_if_it_can_choose_a_local_address() {
     };
     let public = group("local", "11.0.0");
     let public_node = "{kind: Node, metadata: {name: a}, status: {addresses: [{type: ExternalIP, address: 11.0.0.2}]}}";
+    let ipv6_node = "{kind: Node, metadata: {name: a}, status: {addresses: [{type: InternalIP, address: 'fd00::2'}]}}";
 
     let bpf = "enable-bpf-masquerade: 'true'";
     let dual = "enable-bpf-masquerade: 'true', enable-ipv6: 'true'";
     for (data, objects, expected) in [
         (dual, vec![IPV6_GROUP], true),
+        (dual, vec![IPV6_GROUP, ipv6_node], false),
         (dual, vec![ROUTED_GROUP], false),
         (
             &format!("{dual}, enable-ipv6-masquerade: 'false'"),

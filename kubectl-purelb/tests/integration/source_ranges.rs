@@ -1,12 +1,16 @@
 //! Source ranges that leave out an IP family, and the annotation that kube-proxy ignores.
 
 use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
-use kubectl_purelb::commands::check::check_before_install;
+use kubectl_purelb::commands::check::manifests::CheckedManifests;
+use kubectl_purelb::commands::check::{check_before_install, check_manifests};
 use kubectl_purelb::commands::explain::explain_target;
 use kubectl_purelb::migrate::plan::{MigrationPlan, plan_migration};
 use kubectl_purelb::view::ClusterView;
 
-use crate::fixtures::{agent_status, cluster_with, codes_and_objects, healthy_cluster, render_table};
+use crate::fixtures::{
+    agent_status, cluster_with, codes_and_objects, finding_message, healthy_cluster, parse_input, render_table,
+};
+use crate::traffic::{add_traffic, with_counters};
 
 const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges: 10.0.0.0/8";
 
@@ -117,4 +121,65 @@ fn annotation_gets_a_warning_only_if_it_is_unreadable_or_unenforced() {
         assert_eq!(text.contains("PLB4"), expected.is_some(), "{text}");
         assert!(text.contains(expected.unwrap_or_default()), "{text}");
     }
+}
+
+#[test]
+fn node_ports_are_reported_only_if_the_ranges_restrict_clients() {
+    for (ranges, is_reported) in [(&["10.0.0.0/8"][..], true), (&["0.0.0.0/0"], false), (&[], false)] {
+        let mut cluster = cluster_with_ranges(ranges, 3);
+        cluster.services[0].spec.as_mut().unwrap().ports.as_mut().unwrap()[0].node_port = Some(30_080);
+
+        let text = explain_web(&cluster);
+        let parts = ["PLB457", "port 30080", "/spec/ports/0/nodePort"];
+        assert_eq!(parts.map(|part| text.contains(part)), [is_reported; 3], "{text}");
+    }
+}
+
+#[test]
+fn check_of_files_predicts_node_ports() {
+    for (name, allocates, expected) in [
+        ("new", true, Some("allocateLoadBalancerNodePorts: false")),
+        ("new", false, None),
+        ("web", false, Some("port 30080")),
+    ] {
+        let mut cluster = healthy_cluster();
+        cluster.services[0].spec.as_mut().unwrap().ports.as_mut().unwrap()[0].node_port = Some(30_080);
+        let file = format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: {name}}},
+              spec: {{type: LoadBalancer, ports: [{{port: 80}}],
+              loadBalancerSourceRanges: [10.0.0.0/8], allocateLoadBalancerNodePorts: {allocates}}}}}"
+        );
+        let manifests = CheckedManifests::from_documents(&parse_input(&file).unwrap());
+
+        let text = render_table(&check_manifests(&ClusterView::new(&cluster), &manifests, "default"));
+        assert_eq!(text.contains("PLB457"), expected.is_some(), "{text}");
+        assert!(text.contains(expected.unwrap_or_default()), "{text}");
+    }
+}
+
+#[test]
+fn explain_lists_the_ranges_and_expects_dropped_strangers() {
+    let mut cluster = with_counters(cluster_with_ranges(&["10.0.0.0/8", "192.0.2.0/24"], 3));
+    add_traffic(&mut cluster, "a", [90, 10, 0]);
+
+    let text = explain_web(&cluster);
+    assert!(text.contains("Allowed:    10.0.0.0/8, 192.0.2.0/24"), "{text}");
+    assert!(
+        text.contains("normal for clients outside the source ranges") && !text.contains("89%"),
+        "{text}"
+    );
+}
+
+#[test]
+fn ranges_that_a_full_port_filter_cut_are_reported() {
+    let mut cluster = cluster_with_ranges(&["10.0.0.0/8"], 3);
+    agent_status(&mut cluster, 1).truncated_source_ranges = vec!["10.0.0.1".to_owned()];
+    assert!(finding_message(&cluster, "PLB455").contains("node b is full, so 10.0.0.1 denies"));
+}
+
+#[test]
+fn cilium_closes_the_family_without_a_range() {
+    let mut cluster = cluster_with_ranges(&["fd00::/8"], 0);
+    cluster.network_plugins.cilium_mode = Some("snat".to_owned());
+    assert!(finding_message(&cluster, "PLB453").contains("10.0.0.1 refuses"));
 }
