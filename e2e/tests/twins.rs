@@ -146,6 +146,7 @@ async fn run_events(cluster: &mut Cluster<'_>, events: &[Event], report: &mut Re
 
             let is_healthy = index + 1 == steps.len();
             let alarms = check::compare(cluster, (*step, is_healthy), &seen.unserved, report).await?;
+            let alarms = observer.confirm_silence(alarms).await;
             report.add(&alarms, event, &cluster.services);
             println!("{step:?}: {:.0?}", started.elapsed());
         }

@@ -35,6 +35,11 @@ impl Alarm {
         self.path.map(|path| path.service)
     }
 
+    /// Whether a host port's Pod replied, but not in more than two rounds.
+    pub(super) fn is_brief_host_port_reply(&self) -> bool {
+        self.detail.starts_with("ingress-") && self.detail.matches(['S', 'L']).count() <= 2
+    }
+
     pub(super) fn service_is(&self, test: impl Fn(TestService) -> bool) -> bool {
         self.service().is_some_and(test)
     }

@@ -70,9 +70,12 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
             );
             let has_changing_pods =
                 alarm.service_is(|service| service.pods != Pods::Nowhere) && alarm.step != Step::Idle;
-            alarm.fault == Fault::WrongPod
-                && alarm.setups.has("host-ports")
-                && (lacks_agent || has_changing_pods || alarm.step.resets_node())
+            let is_wrong_pod =
+                alarm.fault == Fault::WrongPod && (lacks_agent || has_changing_pods || alarm.step.resets_node());
+            // This step creates the node's first host port.
+            let admits_stranger =
+                (alarm.fault, alarm.step) == (Fault::Exposure, Step::RestartProxy) && alarm.is_brief_host_port_reply();
+            alarm.setups.has("host-ports") && (is_wrong_pod || admits_stranger)
         },
     },
     Exception {
@@ -97,7 +100,6 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         ),
         applies: |alarm| {
             alarm.fault == Fault::NeedlessWarning
-                && alarm.setups.has("network-policy")
                 && alarm.setups.has("excluded-control-plane")
                 && alarm.detail.starts_with("PLB439 ")
         },

@@ -184,10 +184,21 @@ impl Observer {
         join_all(bursts).await.into_iter().collect()
     }
 
+    /// Drops the alarms about a silent `check` whose clients are served again, because `check` may have been right.
+    pub(super) async fn confirm_silence(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
+        let silent_path = |alarm: &Alarm| alarm.path.filter(|_| alarm.fault == Fault::SilentCheck);
+        let paths: Vec<_> = alarms.iter().filter_map(silent_path).collect();
+        let bursts = self.compare(paths.iter(), BASELINE_SIZE).await;
+
+        alarms.retain(|alarm| silent_path(alarm).is_none_or(|path| verdicts::is_unserved(&bursts[&path])));
+        alarms
+    }
+
     /// Sends bursts on the paths that look bad. Returns the faults, and the paths that serve nobody.
     async fn confirm_failures(&self, cluster: &Cluster<'_>, rounds: &Attempts) -> (Vec<Found>, Vec<Path>) {
         let lacks_replies = |path: &Path| cluster.has_live_pod(path.service) && verdicts::ended_unserved(&rounds[path]);
-        let is_comparable = |path: &Path| !cluster.setups.breaks_plain_layer_2(path);
+        let is_comparable =
+            |path: &Path| !cluster.setups.breaks_plain_layer_2(path) && !lacks_twin_owner(cluster, path);
         let suspects = self.paths.iter().filter(|path| {
             let has_losses = verdicts::had_outage(&rounds[path]) || verdicts::ended_with_losses(&rounds[path]);
 
@@ -244,6 +255,11 @@ fn expect_of_twin(cluster: &Cluster<'_>, path: &Path) -> Option<fn(&Outcome) -> 
     } else {
         None
     }
+}
+
+/// If no node may own a twin, its frames go to an unused MAC address. A bridged node serves them all the same.
+fn lacks_twin_owner(cluster: &Cluster<'_>, path: &Path) -> bool {
+    path.service.pool != Pool::Routed && cluster.choose_twin_nodes(path.service).is_empty()
 }
 
 /// With session affinity, kube-proxy keeps the Pod that it chose at random, even if the client can't reach that Pod.
@@ -315,7 +331,8 @@ async fn find_worse_udp_sessions(cluster: &Cluster<'_>, sessions: Vec<(Path, [Ud
     let mut found = Vec::new();
     for (path, [ours, twin]) in sessions {
         let (ours, twin) = (ours.await??, twin.await??);
-        if !depends_on_luck(cluster, &path) && verdicts::is_udp_session_worse([&ours, &twin], is_live) {
+        let is_comparable = !depends_on_luck(cluster, &path) && !lacks_twin_owner(cluster, &path);
+        if is_comparable && verdicts::is_udp_session_worse([&ours, &twin], is_live) {
             let detail = format!("{} beside {} (o: an old Pod)", describe(&ours), describe(&twin));
             found.push((Fault::WorseUdpSession, path, detail));
         }

@@ -66,7 +66,8 @@ pub(super) fn is_udp_session_worse(sessions: [&[Option<String>]; 2], is_live: im
     let count_misses =
         |pods: &[Option<String>]| pods.iter().filter(|pod| !pod.as_deref().is_some_and(&is_live)).count();
     let tolerance = usize::try_from(MAX_UDP_LAG.as_millis() / DATAGRAM_INTERVAL.as_millis()).unwrap_or_default();
-    ours.first() == twin.first() && count_misses(ours) > count_misses(twin) + tolerance
+    let has_same_start = ours.first() == twin.first() && ours.first().is_some_and(Option::is_some);
+    has_same_start && count_misses(ours) > count_misses(twin) + tolerance
 }
 
 /// Writes one letter for each outcome: served, late, refused, or a dot.
