@@ -132,7 +132,9 @@ impl PortVerdict<'_> {
         let others = ports.into_iter().rev();
         Self {
             working_port,
-            other_ports: others.filter(|it| it.is_suspect() || it.fails_often()).collect(),
+            other_ports: others
+                .filter(|it| it.is_suspect() || it.fails_often() && !it.may_be_denied)
+                .collect(),
             ..worst
         }
     }
@@ -152,7 +154,7 @@ impl PortVerdict<'_> {
     }
 
     fn fails_often(&self) -> bool {
-        self.is_conclusive || self.verdict > Verdict::Answered && self.failed >= MIN_ATTEMPTS && !self.may_be_denied
+        self.is_conclusive || self.verdict > Verdict::Answered && self.failed >= MIN_ATTEMPTS
     }
 
     /// Marks the verdict as inconclusive unless the port had enough attempts. Attempts on other ports don't count,

@@ -339,7 +339,7 @@ fn bfd_that_stays_down_gets_a_note() {
         ("{bfdSessions: [{neighbor: 10.0.0.254, downSeconds: 30}]}", "down", true),
     ] {
         let mut cluster = cluster_with_group(&routed_group(", aggregation: /32", ""));
-        run_daemons_on(&mut cluster, &[0]);
+        run_daemons_on(&mut cluster, &[0, 1, 2]);
         let parsed = serde_saphyr::from_str(details).unwrap();
         cluster.program_states.agents.insert("a".to_owned(), parsed);
 

@@ -45,7 +45,7 @@ fn check_partial_tunnel(view: &ClusterView<'_>) -> Option<Finding> {
     nodes.retain(|name| !view.agents.get(*name).is_some_and(AgentView::has_tunnel_problem));
 
     let message = "the tunnel between racks is off here, but on for other nodes, so open connections can break when \
-                   routers move them. Set lbnodeagent.rackTunnel for all agents, and finish their rollout";
+                   routers move them. Turn it on for all agents, and finish their rollout";
     let scope = Scope::DataPath(nodes.iter().map(ToString::to_string).collect());
     (!nodes.is_empty()).then(|| PLB233.finding(Subject::nodes(nodes), message).with_scope(scope))
 }
