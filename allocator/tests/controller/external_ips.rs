@@ -1,7 +1,7 @@
 //! A Service prefers a pool address that it lists in `spec.externalIPs`.
 
 use crate::fixtures::service_key;
-use crate::service_edits::{apply, cluster_with_groups, condition_of, edit_before_upgrade};
+use crate::service_edits::{apply, cluster_with_groups, condition_of, edit_before_upgrade, put_pair};
 
 #[test]
 fn new_service_gets_a_listed_address_only_if_nothing_speaks_against_it() {
@@ -60,4 +60,24 @@ fn edit_to_an_address_in_use_applies_once_it_is_free() {
 
     cluster.delete_service(&service_key("b"));
     assert_eq!(apply(&mut cluster, "a", ""), "10.0.0.2");
+}
+
+#[test]
+fn source_ranges_that_come_later_get_a_warning() {
+    let mut cluster = cluster_with_groups();
+    apply(&mut cluster, "a", "externalIPs=[10.0.0.3]");
+    assert_eq!(
+        apply(&mut cluster, "a", "loadBalancerSourceRanges=[10.0.0.0/8]"),
+        "10.0.0.3"
+    );
+    assert!(condition_of(&cluster, "a").contains("skip the source ranges"));
+}
+
+#[test]
+fn partners_move_together_once_both_list_the_address() {
+    let mut cluster = cluster_with_groups();
+    for ip in ["10.0.0.3", "10.0.0.4"] {
+        put_pair(&mut cluster, &format!("allow-shared-ip=k externalIPs=[{ip}]"), true);
+        assert_eq!(["a", "b"].map(|name| apply(&mut cluster, name, "")), [ip; 2]);
+    }
 }

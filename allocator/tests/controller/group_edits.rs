@@ -133,3 +133,19 @@ fn services_that_share_an_address_move_together() {
         }
     }
 }
+
+#[test]
+fn service_stays_with_a_partner_that_cannot_use_the_new_group() {
+    let mut cluster = cluster_with_groups();
+    apply(
+        &mut cluster,
+        "b",
+        "allow-shared-ip=k ipFamilyPolicy=RequireDualStack ipFamilies=[IPv4,IPv6]",
+    );
+    put_pair(&mut cluster, "allow-shared-ip=k", true);
+    put_pair(&mut cluster, "service-group=routed", true);
+    assert_eq!(
+        ["a", "b"].map(|name| addresses_of(&cluster, name)),
+        ["10.0.0.1", "10.0.0.1 fd00::1"]
+    );
+}

@@ -159,13 +159,34 @@ fn removing_a_reservation_changes_no_address() {
     let mut cluster = cluster_with_groups();
     reserve(&mut cluster, "default", "a=10.0.0.7");
     reserve(&mut cluster, "routed", "a=10.9.0.7");
-    assert_eq!(apply(&mut cluster, "a", ""), "10.0.0.7 10.9.0.7");
+    assert_eq!(
+        apply(&mut cluster, "a", "service-group=default,routed"),
+        "10.0.0.7 10.9.0.7"
+    );
 
     for group in ["routed", "default"] {
         reserve(&mut cluster, group, "");
         assert_eq!(addresses_of(&cluster, "a"), "10.0.0.7 10.9.0.7");
     }
     assert_eq!(status_of(&cluster, "default")["availableIPv4"], 8);
+}
+
+#[test]
+fn reservation_that_moves_to_another_group_leaves_no_address_behind() {
+    for (old, new) in [
+        (("routed", "10.9.0.7"), ("default", "10.0.0.7")),
+        (("default", "10.0.0.7"), ("routed", "10.9.0.7")),
+    ] {
+        let mut cluster = cluster_with_groups();
+        reserve(&mut cluster, old.0, &format!("a={}", old.1));
+        apply(&mut cluster, "a", "");
+
+        reserve(&mut cluster, new.0, &format!("a={}", new.1));
+        assert_eq!(addresses_of(&cluster, "a"), old.1);
+        assert!(problem_of(&cluster, new.0).contains("uses its reservation in"));
+        reserve(&mut cluster, old.0, "");
+        assert_eq!(addresses_of(&cluster, "a"), new.1);
+    }
 }
 
 #[test]

@@ -214,13 +214,13 @@ impl<'a> ForeignRequest<'a> {
     }
 
     /// The static IPs that the Service's own settings request in any annotation, whether or not it has them.
-    pub(crate) fn written_ips(&self) -> Vec<IpAddr> {
+    pub fn written_ips(&self) -> Vec<IpAddr> {
         let own = parse_pinned(requested_addresses(self.service), &[], Refusal::InvalidAddress);
         own.into_iter().chain(self.static_ips()).flatten().collect()
     }
 
     /// The groups that the Service names in any annotation.
-    pub(crate) fn written_groups(&self) -> Vec<String> {
+    pub fn written_groups(&self) -> Vec<String> {
         self.group()
             .map_or_else(|| named_groups(self.service), |pool| vec![pool.to_owned()])
     }

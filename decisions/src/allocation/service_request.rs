@@ -44,6 +44,7 @@ pub fn read_claim(service: &Service, ledger: &Ledger) -> AddressClaim {
     let mut claim = ForeignRequest::new(service, ledger).claim();
     if let Some(sharing) = &mut claim.sharing {
         sharing.pinned.extend(ReservedRequest::new(service, ledger).pins);
+        sharing.pinned.extend(external_ips::edited_preferences(service, ledger));
         sharing.next_groups = GroupAnnotation::new(service, ledger).next_groups();
     }
     claim

@@ -98,6 +98,19 @@ fn blocked_reservation_is_reported_and_not_printed_twice() {
 }
 
 #[test]
+fn stale_annotation_that_would_override_a_reservation_gets_a_remark() {
+    for (key, value) in [
+        ("metallb.io/loadBalancerIPs", "10.0.0.5"),
+        ("metallb.io/address-pool", "dmz"),
+    ] {
+        let mut cluster = cluster_with(&[DMZ]);
+        cluster.services[0].metadata.annotations = Some([(key.to_owned(), value.to_owned())].into());
+        let text = render_table(&list_reservations(&ClusterView::new(&cluster), None));
+        assert!(text.contains("would take precedence"), "{key}: {text}");
+    }
+}
+
+#[test]
 fn check_of_files_suggests_a_reservation_for_a_static_ip_in_an_automatic_pool() {
     let cluster = healthy_cluster();
     let pinned = service("ingress", "purelb.io/addresses: 10.0.0.5");

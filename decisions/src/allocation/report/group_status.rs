@@ -144,6 +144,15 @@ pub fn unmet_reservations_message(name: &str, ledger: &Ledger) -> Option<String>
             if let Some(reason) = ledger.reserved().reason_to_refuse(ip, owner).filter(|_| !holds(owner)) {
                 return Some(format!("{ip} is reserved for {owner}, but it {reason}"));
             }
+            let mut entries = reservations.addresses_of(owner).iter().filter(|_| !holds(owner));
+            if let Some(used) = entries.find(|it| it.group != name && it.ip.is_ipv4() == ip.is_ipv4())
+                && ledger.addresses_of(owner).contains(&used.ip)
+            {
+                return Some(format!(
+                    "{ip} is reserved for {owner}, which uses its reservation in {}",
+                    used.group
+                ));
+            }
             let other = later.iter().find(|other| !holds(other))?;
             return Some(format!(
                 "{ip} is reserved twice, so {other} can only share it with {owner}"

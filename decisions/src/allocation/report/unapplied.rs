@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use crds::event::{Notice, Reason};
 use crds::service::{allocated_from, annotation};
-use crds::{Family, annotations};
+use crds::{Family, annotations, source_ranges};
 use k8s_openapi::api::core::v1::Service;
 
 use super::patch::grant_record;
@@ -57,6 +57,7 @@ impl UnappliedSettings {
             ctx.check_sharing_key(),
             ctx.check_node_affinity(),
             ctx.check_external_ips(),
+            ctx.check_restricted_external_ip(),
         ];
         let is_requested = requested.iter().any(Option::is_some);
 
@@ -146,8 +147,9 @@ impl ComparedService<'_> {
         Some(match refusals.next() {
             Some(refusal) if is_edited => format!("{start}: {refusal}. The Service moves once that is corrected"),
             None if is_edited && annotation.awaits_partners(request) => format!(
-                "{start}, because other Services share it. They move together once they all name that group. To move \
-                 only this one, give it another key in purelb.io/allow-shared-ip"
+                "{start}, because other Services share it. They move together once that annotation has changed in \
+                 all of them, and all can use the group. To move only this one, {}",
+                self.next_step(ip)
             ),
             None if is_edited => format!("{start}. It is released once the Service has its new addresses"),
             Some(refusal) => format!("{start}: {refusal}. Correct that, and then {}", self.next_step(ip)),
@@ -293,6 +295,18 @@ impl ComparedService<'_> {
         Some(format!(
             "{} has no effect while other Services share {ip}: set preferredNodes in the ServiceGroup",
             annotations::NODE_AFFINITY
+        ))
+    }
+
+    /// Returns a message if a Service with source ranges has its address only because `spec.externalIPs` lists it.
+    fn check_restricted_external_ip(&self) -> Option<String> {
+        let mut listed = parse_valid(self.service.spec.as_ref()?.external_ips.as_ref()?);
+        let ip = listed.find(|ip: &IpAddr| self.grant.addresses.contains(ip) && !self.request.is_pinned(*ip))?;
+        source_ranges::range_origin(self.service)?;
+        Some(format!(
+            "spec.externalIPs has {ip}, and proxies can skip the source ranges for that field. Request the address in \
+             {} instead",
+            annotations::ADDRESSES
         ))
     }
 

@@ -64,6 +64,15 @@ fn unmet_preferences(service: &Service, ledger: &Ledger, addresses: &[IpAddr]) -
     unmet.copied().collect()
 }
 
+/// The addresses that the Service is about to move to. Services that share an address move once they all list them.
+pub(super) fn edited_preferences(service: &Service, ledger: &Ledger) -> Vec<IpAddr> {
+    let preferred = unmet_preferences(service, ledger, ledger.addresses_of(&ServiceKey::of(service)));
+    if preferred.is_empty() || value_before_edit(service).is_none() {
+        return Vec::new();
+    }
+    preferred
+}
+
 pub(super) fn apply_preference(service: &Service, ledger: &Ledger, request: &mut AddressRequest) {
     let held = ledger.addresses_of(&request.service);
     let preferred = unmet_preferences(service, ledger, held);

@@ -7,13 +7,16 @@
 use std::net::IpAddr;
 
 use crds::record::ServiceRecord;
+use crds::{Family, ServiceKey};
 use k8s_openapi::api::core::v1::Service;
 
 use crate::allocation::decide::check_group;
 use crate::allocation::foreign_request::ForeignRequest;
 use crate::allocation::foreign_request::edits::digest_of;
 use crate::allocation::ledger::Ledger;
-use crate::allocation::request::{AddressRequest, named_groups, requested_addresses, requests_reevaluation};
+use crate::allocation::request::{
+    AddressRequest, named_groups, parse_families, requested_addresses, requests_reevaluation,
+};
 
 /// A Service's `purelb.io/service-group` annotation, and its last settled value.
 pub(crate) struct GroupAnnotation<'a> {
@@ -59,10 +62,28 @@ impl<'a> GroupAnnotation<'a> {
         origin.is_some_and(|origin| self.groups.contains(&origin))
     }
 
+    /// Whether the groups are open to the Service, and have the IP families that it needs.
+    fn can_serve(&self) -> bool {
+        let (rules, namespace) = (self.ledger.namespace_rules(), ServiceKey::of(self.service).namespace);
+        let is_open = |name: &String| rules.check_access(&namespace, name, None).is_ok();
+        let has_family = |family: &Family| {
+            let mut groups = self.groups.iter().filter_map(|name| self.ledger.group(name));
+            groups.any(|it| it.is_external() || it.pools().iter().any(|pool| pool.range.family() == *family))
+        };
+
+        let Some(spec) = &self.service.spec else { return false };
+        let has_families = if spec.ip_family_policy.as_deref() == Some("PreferDualStack") {
+            parse_families(spec).iter().any(has_family)
+        } else {
+            parse_families(spec).iter().all(has_family)
+        };
+        has_families && self.groups.iter().all(is_open)
+    }
+
     /// The groups that the Service is about to move to.
     pub(super) fn next_groups(self) -> Vec<String> {
         let is_moving = self.is_edited() || requests_reevaluation(self.service);
-        if is_moving && requested_addresses(self.service).is_none() {
+        if is_moving && requested_addresses(self.service).is_none() && self.can_serve() {
             return self.groups;
         }
         Vec::new()

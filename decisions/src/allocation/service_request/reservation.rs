@@ -23,7 +23,8 @@ pub(crate) struct ReservedRequest {
 
 impl ReservedRequest {
     pub(crate) fn new(service: &Service, ledger: &Ledger) -> Self {
-        let reserved = ledger.reservations().addresses_of(&ServiceKey::of(service));
+        let key = ServiceKey::of(service);
+        let reserved = ledger.reservations().addresses_of(&key);
         if reserved.is_empty() {
             return Self::default();
         }
@@ -38,6 +39,13 @@ impl ReservedRequest {
         };
         let requests_other_address = written.iter().any(is_other_address);
 
+        // Unless the Service names several groups, one group serves each IP family. The current one goes first.
+        let chosen_group = |family| {
+            let in_family = reserved.iter().filter(|it| Family::of(it.ip) == family);
+            let is_held = |it: &&ReservedAddress| ledger.addresses_of(&key).iter().any(|held| is_same(it.ip, *held));
+            in_family.min_by_key(|it| !is_held(it)).map(|it| &it.group)
+        };
+
         let mut result = Self {
             has_own_pins: !written.is_empty(),
             ..Self::default()
@@ -50,6 +58,8 @@ impl ReservedRequest {
                 "it requests another address, which takes precedence"
             } else if written.is_empty() && !groups.is_empty() && groups.iter().all(|name| name != group) {
                 "it names another group, which takes precedence"
+            } else if groups.is_empty() && chosen_group(family) != Some(group) {
+                "another group has one for it too"
             } else if !families.is_empty() && !families.contains(&family) {
                 "spec.ipFamilies lacks that IP family"
             } else if !is_first && foreign.claim().sharing.is_none() {

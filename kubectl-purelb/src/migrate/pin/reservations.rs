@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crds::prefix::host_part;
 use crds::servicegroup::{MAX_RESERVATIONS, Reservation};
 use crds::{ServiceGroup, ServiceKey};
+use decisions::allocation::foreign_request::ForeignRequest;
 use kube::ResourceExt;
 use serde::Serialize;
 
@@ -41,9 +43,16 @@ fn reservation_obstacle(
         ));
     }
 
-    let request = managed.request()?;
-    let names_other_group = !request.groups.is_empty() && request.groups.iter().all(|name| name != group);
-    (names_other_group && request.pinned.is_empty())
+    // An annotation that the allocator ignores as stale today would apply in another cluster.
+    let written = ForeignRequest::new(managed.service, &view.ledger);
+    let (pins, groups) = (written.written_ips(), written.written_groups());
+    let mut in_family = pins.iter().filter(|pin| pin.is_ipv4() == ip.is_ipv4()).peekable();
+    if in_family.peek().is_some() && !in_family.any(|pin| [ip, host_part(ip)].contains(pin)) {
+        return Some(format!(
+            "it has {ip}, but requests another address, which would take precedence"
+        ));
+    }
+    (pins.is_empty() && !groups.is_empty() && groups.iter().all(|name| name != group))
         .then(|| format!("it has {ip} of ServiceGroup {group}, but names another group, which would take precedence"))
 }
 
