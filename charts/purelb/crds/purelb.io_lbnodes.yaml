@@ -410,6 +410,11 @@ spec:
                   problem:
                     description: Reason why the agent cannot query the daemon. Absent if it can.
                     type: string
+                  queried:
+                    description: |-
+                      True if the agent has queried the daemon. Agents up to 0.13.0 omit it, and query only while they have routed
+                      VIPs.
+                    type: boolean
                   sessions:
                     description: BGP sessions.
                     items:
@@ -441,6 +446,13 @@ spec:
                   Key with which `kubectl purelb` reads the agents' state. It changes daily. Remove it before you share this
                   object.
                 type: string
+              truncatedSourceRanges:
+                description: >-
+                  The first VIPs on which the port filter denies listed clients, because it has
+                  no room for all source ranges.
+                items:
+                  type: string
+                type: array
               unadvertised:
                 description: |-
                   Routed addresses that the routing daemon does not advertise. An entry can be a range, `first-last`. It applies

@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::{Family, ServiceKey};
+use decisions::placement::config::select_bgp_config;
 use decisions::placement::plan::VipPolicy;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::PodSpec;
+use kube::ResourceExt;
 
 use super::agent_scheduling::can_run_on;
 use super::{AgentView, ClusterView};
+use crate::cluster::snapshot::filter_by_namespace;
 use crate::output::render::join_first;
 
 const MAX_LISTED: usize = 4;
@@ -92,6 +95,7 @@ impl ClusterView<'_> {
             for (name, agent) in unable.into_iter().filter(|(_, agent)| is_untainted(agent)) {
                 let gap = match subnet {
                     Some(subnet) => self.find_link_gap(group, subnet, agent, &able),
+                    None if self.has_bgp_turned_off(agent) => None,
                     None => find_bgp_gap(agent),
                 };
                 if let Some(gap) = gap {
@@ -174,6 +178,13 @@ impl ClusterView<'_> {
                     agent.has_bgp_session()
                 }
             })
+    }
+
+    /// Whether a node's LBNodeAgent says `neighbors: []`, which closes its sessions on purpose.
+    fn has_bgp_turned_off(&self, agent: &AgentView<'_>) -> bool {
+        let configs: Vec<_> = filter_by_namespace(&self.cluster.agent_configs, &self.cluster.namespace).collect();
+        let selected = agent.node.and_then(|node| select_bgp_config(&configs, node.labels()));
+        selected.is_some_and(|(_, bgp)| bgp.neighbors.as_ref().is_some_and(Vec::is_empty))
     }
 
     fn find_link_gap(

@@ -160,6 +160,19 @@ fn idle_node_without_a_session_gets_a_warning_before_a_drain() {
 }
 
 #[test]
+fn empty_neighbor_list_is_intended() {
+    let mut cluster = routed_cluster();
+    daemon_of_c(&mut cluster).sessions.clear();
+    daemon_of_c(&mut cluster).queried = true;
+    label(&mut cluster, 2, "quiet");
+    let config = json!({"apiVersion": "purelb.io/v2", "kind": "LBNodeAgent",
+        "metadata": {"name": "quiet", "namespace": "purelb"},
+        "spec": {"nodeSelector": {"matchLabels": {"quiet": ""}}, "bgp": {"as": 1, "neighbors": []}}});
+    cluster.agent_configs.push(serde_json::from_value(config).unwrap());
+    assert_eq!(severities(&cluster), []);
+}
+
+#[test]
 fn sessions_that_an_older_agent_did_not_query_are_not_counted() {
     let mut cluster = routed_cluster();
     daemon_of_c(&mut cluster).sessions.clear();
