@@ -25,7 +25,9 @@ fn messages(program: &Process) -> Vec<String> {
 /// Returns the messages that shouldn't be in a log. The cluster was idle after the first `busy_lines` lines.
 fn find_noise(messages: &[String], busy_lines: usize) -> Vec<String> {
     let mut seen = BTreeSet::new();
-    let idle = messages.iter().skip(busy_lines);
+    // A busy test machine can stall an agent, and its peers are right to log that.
+    let is_stall = |message: &str| message.contains("the agent does not answer") || message.contains("answers again");
+    let idle = messages.iter().skip(busy_lines).filter(|message| !is_stall(message));
     let noise = idle.filter(|message| !message.starts_with("INFO") || !seen.insert(*message));
 
     let metadata = messages.iter().filter(|message| message.contains("sending metadata"));

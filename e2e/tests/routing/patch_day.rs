@@ -10,7 +10,7 @@ use e2e::{
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::fixtures::{LONG_TIMEOUT, apply_with_retries, exclude_node, routed_group};
+use crate::fixtures::{WAIT_TIMEOUT, apply_with_retries, exclude_node, routed_group};
 
 const CILIUM: &str = "
 apiVersion: v1
@@ -30,7 +30,7 @@ spec:
 
 /// Waits until one line of a plugin command's output has all these parts, and returns that line.
 async fn wait_for_line(lab: &Lab, arguments: &[&str], parts: &[&str]) -> Result<String> {
-    wait_until(&format!("{arguments:?} prints {parts:?}"), LONG_TIMEOUT, async || {
+    wait_until(&format!("{arguments:?} prints {parts:?}"), WAIT_TIMEOUT, async || {
         sleep(Duration::from_secs(1)).await;
         let output = lab.run_plugin(arguments).await?;
         let text = output.stdout + &output.stderr;
@@ -135,7 +135,7 @@ fn check_warns_before_patch_day() -> Result<()> {
             daemons.push(bird);
         }
         let default = GroupManifest::local("default", "10.31.200.1-10.31.200.99", "10.31.0.0/16");
-        apply_with_retries(&lab, &join_manifests(&[&default, &routed_group()]), LONG_TIMEOUT).await?;
+        apply_with_retries(&lab, &join_manifests(&[&default, &routed_group()]), WAIT_TIMEOUT).await?;
 
         let switch_off_drained_node = async {
             let name = &lab.node("m")?.name;

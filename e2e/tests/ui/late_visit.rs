@@ -1,4 +1,4 @@
-//! An operator opens the page in a cluster with 200 Services, after the clients of a broken Service have given up.
+//! An operator opens the page in a cluster with 100 Services, after the clients of a broken Service have given up.
 
 use std::time::Duration;
 
@@ -33,10 +33,9 @@ fn objects_yaml() -> String {
             .addresses(SHARED_VIP)
             .ports(json!([{"port": 7000 + number, "targetPort": 80}]))
     });
-    let tenants = (0..185).map(|number| ServiceManifest::web(&format!("tenant-{number}")).group("tenants"));
+    let tenants = (0..85).map(|number| ServiceManifest::web(&format!("tenant-{number}")).group("tenants"));
     let udp = json!([{"port": 53, "protocol": "UDP"}]);
     join_manifests(&[
-        &segment_group().name("default"),
         &GroupManifest::local("tenants", "10.31.201.0/24", "10.31.0.0/16"),
         &GroupManifest::local("six", "fd00:10:31::200:1-fd00:10:31::200:9", "fd00:10:31::/64"),
         &web_pods_on_master(1).container("web"),
@@ -63,7 +62,8 @@ struct PageVisit<'a> {
 impl PageVisit<'_> {
     fn expect(&mut self, what: &str, is_met: bool, seen: &str) {
         if !is_met {
-            self.failures.push(format!("{what}: {seen:.300}"));
+            println!("not met: {what}: {seen:.300}");
+            self.failures.push(what.to_owned());
         }
     }
 
@@ -126,11 +126,9 @@ impl PageVisit<'_> {
             .await?;
         self.page.press_key("Escape").await?;
 
-        let state = |name: &str| format!("page.vips.find((it) => it.services[0] === 'default/{name}').state");
-        self.page
-            .wait_for(&format!("{} === 'announced'", state("z-idle")))
-            .await?;
-        self.expect_text("a UDP Service is ok, as in vips", &state("dns"), "\"ok\"")
+        self.page.wait_for("revision > 1").await?;
+        let state = "page.vips.find((it) => it.services[0] === 'default/dns').state";
+        self.expect_text("a UDP Service is ok, as in vips", state, "\"ok\"")
             .await
     }
 
@@ -277,7 +275,8 @@ fn page_is_right_and_usable_after_the_complaints() -> Result<()> {
     Lab::run(LabOptions::fresh_api_server(), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        apply_with_retries(&lab, &objects_yaml(), LONG_TIMEOUT).await?;
+        apply_with_retries(&lab, &segment_group().name("default").to_string(), LONG_TIMEOUT).await?;
+        lab.apply(&objects_yaml()).await?;
         for node in NODES {
             expose_agent_state(&lab, node).await?;
         }

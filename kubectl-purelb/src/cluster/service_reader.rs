@@ -2,6 +2,7 @@
 //! from the Service's namespace instead.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use crds::event::{ALLOCATOR, LBNODEAGENT};
 use crds::service::ingress;
 use crds::{Parsed, ServiceKey, SlimService};
 use futures::future::join_all as join_futures;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{self as core, Pod, Service, ServiceSpec};
 use k8s_openapi::api::events::v1::{Event, EventSeries};
 use kube::Client;
@@ -27,6 +29,8 @@ use crate::output::render::{describe_causes, join_all, pluralize};
 const MAX_SELECTED_PODS: u32 = 50;
 /// The number of Services whose declared ports are read at once, with two requests each.
 pub(crate) const MAX_PORT_READS: usize = 16;
+/// The name of the [`FailedRead`] for Services whose declared ports are missing.
+pub(crate) const TARGET_PORTS: &str = "targetPorts";
 const PORT_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn complete_snapshot(
@@ -72,12 +76,36 @@ pub(super) async fn add_ports_of_refusing_services(client: &Client, cluster: &mu
     record_unread_ports(cluster, refusing.len());
 }
 
+/// Adds the Pods of the first `Local` Services if the nodes differ in their subnets or routing daemons. The Pods' own
+/// selectors may keep them away from the nodes that couldn't announce their VIPs.
+pub(super) async fn add_pods_of_local_services(client: &Client, cluster: &mut ClusterSnapshot) {
+    let abilities = cluster.lbnodes.iter().filter_map(|lbnode| {
+        let status = lbnode.status.as_ref()?;
+        let subnets = status.interfaces.iter().flat_map(|interface| &interface.subnets);
+        let subnets: BTreeSet<_> = subnets
+            .filter_map(|net| Some(net.parse::<IpNet>().ok()?.trunc()))
+            .collect();
+        Some((subnets, status.routing_daemon.as_ref().map(|it| it.sessions.is_empty())))
+    });
+    if abilities.collect::<BTreeSet<_>>().len() < 2 {
+        return;
+    }
+
+    let is_local = |spec: &ServiceSpec| spec.external_traffic_policy.as_deref() == Some("Local");
+    let services = cluster.services.iter().filter(|it| !ingress(it).is_empty());
+    let local = services.filter(|it| it.spec.as_ref().is_some_and(is_local));
+    let keys: Vec<_> = local.map(ServiceKey::of).take(MAX_PORT_READS).collect();
+    let results = join_futures(keys.iter().map(|key| read_declared_ports(client, key))).await;
+    let samples = keys.into_iter().zip(results).filter_map(|(key, it)| Some((key, it?)));
+    cluster.declared_ports.extend(samples);
+}
+
 /// Lists the Services that lack declared ports as not checked. `wanted` is the number that should have them.
 pub(crate) fn record_unread_ports(cluster: &mut ClusterSnapshot, wanted: usize) {
     let unread = wanted.saturating_sub(cluster.declared_ports.len());
     if unread > 0 {
         cluster.failed_reads.push(FailedRead {
-            resource: "targetPorts".to_owned(),
+            resource: TARGET_PORTS.to_owned(),
             reason: format!("the Pods of {} haven't been read", pluralize(unread, "Service")),
         });
     }

@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout};
 
 use super::data;
 use super::data::DashboardData;
-use crate::cluster::service_reader::explained_services;
+use crate::cluster::service_reader::{TARGET_PORTS, explained_services};
 use crate::cluster::snapshot::ClusterSnapshot;
 use crate::commands::{explain, nodes};
 use crate::finding::{CodeProperty, all_codes};
@@ -194,7 +194,7 @@ impl SnapshotCache {
         };
         let cluster = &latest.cluster;
         let mut keys = explained_services(cluster, target, &self.namespace);
-        if self.explained.send_replace(keys.clone()) == keys {
+        if self.explained.send_replace(keys.clone()) == keys || cluster.was_read(TARGET_PORTS) {
             return Vec::new();
         }
 

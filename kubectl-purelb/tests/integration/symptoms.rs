@@ -161,6 +161,13 @@ fn host_port_of_metallb_is_named_before_and_after_the_installation() {
     }
 }
 
+/// The two lines that can follow the headline. Each is empty if it is missing.
+fn step_and_also(text: &str) -> (&str, &str) {
+    let mut lines = text.lines().skip(1).take_while(|line| !line.is_empty()).peekable();
+    let step = lines.next_if(|line| !line.starts_with("Also: "));
+    (step.unwrap_or_default(), lines.next().unwrap_or_default())
+}
+
 #[test]
 fn second_fault_changes_the_step_only_if_it_can_cause_the_symptom() {
     let faults: [(&str, &[Symptom], Change); 11] = [
@@ -191,18 +198,19 @@ fn second_fault_changes_the_step_only_if_it_can_cause_the_symptom() {
     for (symptom, headline, add_symptom) in SYMPTOMS {
         let alone = explain_web(&cluster_after(&[add_symptom]));
         assert!(alone.lines().next().unwrap().contains(headline), "{alone}");
-        assert_eq!(alone.lines().nth(2), Some(""), "{alone}");
+        let (step_alone, also) = step_and_also(&alone);
+        assert_eq!((step_alone.is_empty(), also), (symptom == Answered, ""), "{alone}");
 
         for (code, causes, add_fault) in faults {
             let cluster = cluster_after(&[add_symptom, add_fault]);
             let text = explain_web(&cluster);
             let is_cause = causes.contains(&symptom);
             assert_eq!(text.lines().next(), alone.lines().next(), "{code}: {text}");
-            assert_eq!(second_line(&text) != second_line(&alone), is_cause, "{code}: {text}");
+            let (step, also) = step_and_also(&text);
+            assert_eq!(step != step_alone, is_cause, "{code}: {text}");
 
-            let third_line = text.lines().nth(2).unwrap();
-            let has_third_line = third_line.starts_with("Also: ") && third_line.contains(code);
-            assert_eq!(has_third_line, !is_cause && text.contains(code), "{code}: {text}");
+            let is_also_listed = also.starts_with("Also: ") && also.contains(code);
+            assert_eq!(is_also_listed, !is_cause && text.contains(code), "{code}: {text}");
             assert_eq!(explain_json(&cluster)["symptom"], json!(symptom));
         }
     }
