@@ -109,7 +109,7 @@ fn bench_reservations(criterion: &mut Criterion) {
 
         group.throughput(Throughput::Elements(count as u64));
         group.bench_function(count.to_string(), |bencher| {
-            bencher.iter(|| assign_all(&spec, &services))
+            bencher.iter(|| assign_all(&spec, &services));
         });
     }
     group.finish();

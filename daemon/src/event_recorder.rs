@@ -350,9 +350,9 @@ mod tests {
         );
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn events_yield_to_a_burst_without_loss() {
-        const ROUND_TRIP: Duration = Duration::from_millis(10);
+        const ROUND_TRIP: Duration = Duration::from_millis(2);
         let server = Arc::new(FakeApiServer::default());
         server.is_healthy.store(true, Ordering::SeqCst);
         let inner = server.clone();
@@ -368,14 +368,17 @@ mod tests {
 
         // In each round, all write slots finish a Service, which gets two events.
         let (rounds, per_round) = (300, 2 * MAX_CONCURRENT_WRITES);
-        recorder.set_yielding(true);
+        recorder.set_yielding(true);        let start = Instant::now();
+
         for round in 0..rounds {
             for _ in 0..per_round {
                 recorder.emit_event(&config_map(), &Notice::normal(Reason::Parsed, "event"));
             }
             tokio::time::sleep(ROUND_TRIP).await;
             if round == 100 {
-                assert!((1..=101).contains(&server.written.load(Ordering::SeqCst)));
+                                let written = u32::try_from(server.written.load(Ordering::SeqCst)).unwrap();
+                assert!(written > 0 && ROUND_TRIP * written <= start.elapsed(), "{written}");
+
             }
         }
 

@@ -140,10 +140,9 @@ spec:
                         maxLength: 96
                         type: string
                       subnet:
-                        default: auto
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -151,11 +150,11 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                      rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
-                      rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                      rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                     - message: "pool must not end before it starts: swap its addresses"
                       rule: >-
                         self.pool.contains('/') || self.pool.contains(':') ||
@@ -176,7 +175,7 @@ spec:
                     - message: >-
                         gateway must lie inside subnet, or be link-local, unless subnet is a single
                         address
-                      rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                      rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                     - message: "gateway must not lie inside pool: a Service would get its address"
                       rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     - message: v4pool takes IPv4 pools only
@@ -208,10 +207,9 @@ spec:
                           maxLength: 96
                           type: string
                         subnet:
-                          default: auto
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -219,11 +217,11 @@ spec:
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                        rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
-                        rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                        rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                       - message: "pool must not end before it starts: swap its addresses"
                         rule: >-
                           self.pool.contains('/') || self.pool.contains(':') ||
@@ -244,7 +242,7 @@ spec:
                       - message: >-
                           gateway must lie inside subnet, or be link-local, unless subnet is a single
                           address
-                        rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                        rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                       - message: "gateway must not lie inside pool: a Service would get its address"
                         rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     maxItems: 64
@@ -277,10 +275,9 @@ spec:
                         maxLength: 96
                         type: string
                       subnet:
-                        default: auto
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -288,11 +285,11 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                      rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
-                      rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                      rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                     - message: "pool must not end before it starts: swap its addresses"
                       rule: >-
                         self.pool.contains('/') || self.pool.contains(':') ||
@@ -313,7 +310,7 @@ spec:
                     - message: >-
                         gateway must lie inside subnet, or be link-local, unless subnet is a single
                         address
-                      rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                      rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                     - message: "gateway must not lie inside pool: a Service would get its address"
                       rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     - message: v6pool takes IPv6 pools only
@@ -345,10 +342,9 @@ spec:
                           maxLength: 96
                           type: string
                         subnet:
-                          default: auto
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -356,11 +352,11 @@ spec:
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                        rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
-                        rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                        rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                       - message: "pool must not end before it starts: swap its addresses"
                         rule: >-
                           self.pool.contains('/') || self.pool.contains(':') ||
@@ -381,7 +377,7 @@ spec:
                       - message: >-
                           gateway must lie inside subnet, or be link-local, unless subnet is a single
                           address
-                        rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                        rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                       - message: "gateway must not lie inside pool: a Service would get its address"
                         rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     maxItems: 64
@@ -691,8 +687,8 @@ spec:
                         type: string
                       subnet:
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -751,8 +747,8 @@ spec:
                           type: string
                         subnet:
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -812,8 +808,8 @@ spec:
                         type: string
                       subnet:
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -872,8 +868,8 @@ spec:
                           type: string
                         subnet:
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -913,6 +909,30 @@ spec:
                   rule: >-
                     has(self.v4pool) || has(self.v6pool) || (has(self.v4pools) &&
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
+              reservations:
+                description: >-
+                  Addresses that only certain Services get. For its Service, a reservation acts
+                  like `purelb.io/addresses`.
+                items:
+                  description: Addresses for one Service.
+                  properties:
+                    addresses:
+                      description: Addresses from this group's pools.
+                      items:
+                        maxLength: 96
+                        type: string
+                      maxItems: 16
+                      type: array
+                    service:
+                      description: The Service, as NAMESPACE/NAME. It need not exist yet.
+                      maxLength: 256
+                      type: string
+                  required:
+                  - addresses
+                  - service
+                  type: object
+                maxItems: 4096
+                type: array
               routes:
                 description: |-
                   BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
@@ -1074,6 +1094,7 @@ spec:
                   affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
                   `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
                   routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+                  `ReservationsUnmet`: a reservation is invalid, or another Service still has its address.
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -1172,18 +1193,16 @@ spec:
     - jsonPath: .status.allocatedIPv6
       name: Allocated-V6
       type: integer
+    - jsonPath: .status.availableIPv4
+      name: Available-V4
+      type: integer
+    - jsonPath: .status.availableIPv6
+      name: Available-V6
+      type: integer
     - jsonPath: .status.addresses
       name: Addresses
       priority: 1
       type: string
-    - jsonPath: .status.availableIPv4
-      name: Available-V4
-      priority: 1
-      type: integer
-    - jsonPath: .status.availableIPv6
-      name: Available-V6
-      priority: 1
-      type: integer
     - jsonPath: .spec.namespaces
       name: Namespaces
       priority: 1
@@ -1333,10 +1352,9 @@ spec:
                         maxLength: 96
                         type: string
                       subnet:
-                        default: auto
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1344,11 +1362,11 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                      rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
-                      rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                      rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                     - message: "pool must not end before it starts: swap its addresses"
                       rule: >-
                         self.pool.contains('/') || self.pool.contains(':') ||
@@ -1369,7 +1387,7 @@ spec:
                     - message: >-
                         gateway must lie inside subnet, or be link-local, unless subnet is a single
                         address
-                      rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                      rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                     - message: "gateway must not lie inside pool: a Service would get its address"
                       rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     - message: v4pool takes IPv4 pools only
@@ -1401,10 +1419,9 @@ spec:
                           maxLength: 96
                           type: string
                         subnet:
-                          default: auto
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1412,11 +1429,11 @@ spec:
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                        rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
-                        rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                        rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                       - message: "pool must not end before it starts: swap its addresses"
                         rule: >-
                           self.pool.contains('/') || self.pool.contains(':') ||
@@ -1437,7 +1454,7 @@ spec:
                       - message: >-
                           gateway must lie inside subnet, or be link-local, unless subnet is a single
                           address
-                        rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                        rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                       - message: "gateway must not lie inside pool: a Service would get its address"
                         rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     maxItems: 64
@@ -1470,10 +1487,9 @@ spec:
                         maxLength: 96
                         type: string
                       subnet:
-                        default: auto
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1481,11 +1497,11 @@ spec:
                     type: object
                     x-kubernetes-validations:
                     - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                      rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                      rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                     - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                       rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                     - message: pool must lie inside subnet
-                      rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                      rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                     - message: "pool must not end before it starts: swap its addresses"
                       rule: >-
                         self.pool.contains('/') || self.pool.contains(':') ||
@@ -1506,7 +1522,7 @@ spec:
                     - message: >-
                         gateway must lie inside subnet, or be link-local, unless subnet is a single
                         address
-                      rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                      rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                     - message: "gateway must not lie inside pool: a Service would get its address"
                       rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     - message: v6pool takes IPv6 pools only
@@ -1538,10 +1554,9 @@ spec:
                           maxLength: 96
                           type: string
                         subnet:
-                          default: auto
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1549,11 +1564,11 @@ spec:
                       type: object
                       x-kubernetes-validations:
                       - message: subnet must be a CIDR such as 192.168.1.0/24 or fd00:1::/64
-                        rule: self.subnet == 'auto' || isCIDR(self.subnet)
+                        rule: "!has(self.subnet) || self.subnet == 'auto' || isCIDR(self.subnet)"
                       - message: pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR
                         rule: "self.pool.contains('/') ? isCIDR(self.pool) : (self.pool.split('-').size() <= 2 && self.pool.split('-').all(a, isIP(a.trim())))"
                       - message: pool must lie inside subnet
-                        rule: "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
+                        rule: "!has(self.subnet) || !isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && cidr(self.pool).prefixLength() >= cidr(self.subnet).prefixLength())) : self.pool.split('-').all(a, !isIP(a.trim()) || cidr(self.subnet).containsIP(a.trim())))"
                       - message: "pool must not end before it starts: swap its addresses"
                         rule: >-
                           self.pool.contains('/') || self.pool.contains(':') ||
@@ -1574,7 +1589,7 @@ spec:
                       - message: >-
                           gateway must lie inside subnet, or be link-local, unless subnet is a single
                           address
-                        rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
+                        rule: "!has(self.subnet) || !has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.subnet) || ip(self.gateway).isLinkLocalUnicast() || cidr(self.subnet).containsIP(self.gateway) || cidr(self.subnet).prefixLength() == (self.subnet.contains(':') ? 128 : 32)"
                       - message: "gateway must not lie inside pool: a Service would get its address"
                         rule: "!has(self.gateway) || !isIP(self.gateway) || !isCIDR(self.pool) || !cidr(self.pool).containsIP(self.gateway)"
                     maxItems: 64
@@ -1884,8 +1899,8 @@ spec:
                         type: string
                       subnet:
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1944,8 +1959,8 @@ spec:
                           type: string
                         subnet:
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2005,8 +2020,8 @@ spec:
                         type: string
                       subnet:
                         description: |-
-                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                          detect it from the nodes' interface.
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                          `auto`, it is detected from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -2065,8 +2080,8 @@ spec:
                           type: string
                         subnet:
                           description: |-
-                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
-                            detect it from the nodes' interface.
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. If a local pool omits it or has
+                            `auto`, it is detected from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2106,6 +2121,30 @@ spec:
                   rule: >-
                     has(self.v4pool) || has(self.v6pool) || (has(self.v4pools) &&
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
+              reservations:
+                description: >-
+                  Addresses that only certain Services get. For its Service, a reservation acts
+                  like `purelb.io/addresses`.
+                items:
+                  description: Addresses for one Service.
+                  properties:
+                    addresses:
+                      description: Addresses from this group's pools.
+                      items:
+                        maxLength: 96
+                        type: string
+                      maxItems: 16
+                      type: array
+                    service:
+                      description: The Service, as NAMESPACE/NAME. It need not exist yet.
+                      maxLength: 256
+                      type: string
+                  required:
+                  - addresses
+                  - service
+                  type: object
+                maxItems: 4096
+                type: array
               routes:
                 description: |-
                   BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
@@ -2275,6 +2314,7 @@ spec:
                   affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
                   `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
                   routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+                  `ReservationsUnmet`: a reservation is invalid, or another Service still has its address.
                 items:
                   description: One aspect of the object's current state.
                   properties:
