@@ -7,7 +7,6 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
 use kube::{Api, Client};
 
-use super::api_client::{get_object, list_objects};
 use super::subject::Subject;
 
 /// No test or CRD upgrade takes this long.
@@ -17,12 +16,16 @@ const MAX_HOOK_TIME: SignedDuration = SignedDuration::from_hours(1);
 /// own role may not cover them.
 pub(super) async fn read_leftover_hooks(client: &Client, namespace: &str, now: Timestamp) -> Vec<Subject> {
     let by_name = ListParams::default().fields("metadata.name=purelb-test");
+    let services = Api::<Service>::namespaced(client.clone(), namespace);
+    let bindings = Api::<ClusterRoleBinding>::all(client.clone());
     let (services, binding) = tokio::join!(
-        list_objects::<Service>(Api::namespaced(client.clone(), namespace), &by_name),
-        get_object::<ClusterRoleBinding>(Api::all(client.clone()), "purelb:crds"),
+        services.list_metadata(&by_name),
+        bindings.get_metadata_opt("purelb:crds")
     );
+    let service = services.ok().and_then(|mut list| list.items.pop());
+
     let hooks = [
-        ("Service", services.unwrap_or_default().pop().map(|it| it.metadata)),
+        ("Service", service.map(|it| it.metadata)),
         ("ClusterRoleBinding", binding.ok().flatten().map(|it| it.metadata)),
     ];
 

@@ -22,7 +22,7 @@ use decisions::allocation::nodes::reports::AnnouncementReports;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ManagedFieldsEntry};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Api, ListParams, Patch};
+use kube::api::{Api, ApiResource, DynamicObject, ListParams, Patch};
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -361,9 +361,16 @@ fn service_api(client: &Client, key: &ServiceKey) -> Api<Parsed<Service>> {
     Api::namespaced(client.clone(), &key.namespace)
 }
 
+/// Reads a Service leniently, but with the `managedFields` that [`Parsed`] omits.
 async fn get_service(client: &Client, key: &ServiceKey) -> Result<Service> {
-    let service = service_api(client, key).get(&key.name).await;
-    Ok(service.with_context(|| format!("Service {key}"))?.object)
+    let resource = ApiResource::erase::<Service>(&());
+    let services = Api::<DynamicObject>::namespaced_with(client.clone(), &key.namespace, &resource);
+    let stored = services.get(&key.name).await;
+    let stored = stored.with_context(|| format!("Service {key}"))?;
+
+    let mut service = serde_json::from_slice::<Parsed<Service>>(&serde_json::to_vec(&stored)?)?.object;
+    service.metadata.managed_fields = stored.metadata.managed_fields;
+    Ok(service)
 }
 
 /// Writes annotations, and conditions that say that another load balancer announces these addresses.
