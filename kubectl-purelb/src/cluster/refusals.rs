@@ -11,6 +11,8 @@ use super::snapshot::StateResponses;
 pub(crate) struct ServiceRefusals {
     /// For each such port, the attempts that all nodes together refused in one minute.
     pub(crate) by_port: BTreeMap<u16, u64>,
+    /// Seconds since the latest refusal that any node remembers.
+    pub(crate) seconds_ago: u64,
     /// Whether any of the Service's ports has answered a client, as far back as the agents remember.
     pub(crate) has_answered: bool,
 }
@@ -30,7 +32,10 @@ pub(crate) fn find_refusals(states: &StateResponses) -> BTreeMap<ServiceKey, Ser
     let refusals = services.into_iter().filter_map(|(service, ports)| {
         let (namespace, name) = service.split_once('/')?;
         let counts = ports.iter().map(|(port, nodes)| (*port, count_unserved(nodes)));
+        let ages = ports.values().flatten().filter_map(|it| it.refused_seconds_ago);
         let refusals = ServiceRefusals {
+            seconds_ago: ages.min()?,
+
             by_port: counts.filter(|(_, count)| *count > 0).collect(),
             has_answered: ports.values().flatten().any(|it| it.answered_seconds_ago.is_some()),
         };

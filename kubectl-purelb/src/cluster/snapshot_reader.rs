@@ -34,7 +34,7 @@ use super::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install
 use super::kubeconfig::read_kubeconfig;
 use super::network_policies::read_policy_namespaces;
 use super::purelb_additions::read_purelb_additions;
-use super::service_reader::add_ports_of_refusing_services;
+use super::service_reader::{add_pods_of_local_services, add_ports_of_refusing_services};
 use super::snapshot::{ClusterSnapshot, filter_by_namespace};
 use super::state_fetcher::{SHORT_STATE_TIMEOUT, STATE_TIMEOUT, fetch_states};
 use super::state_keys::StateKeys;
@@ -150,6 +150,8 @@ pub(crate) async fn read_snapshot(
         cluster.program_states = fetch_states(client, &cluster.pods, &cluster.state_keys, SHORT_STATE_TIMEOUT).await;
     }
     Box::pin(add_ports_of_refusing_services(client, &mut cluster)).await;
+    Box::pin(add_pods_of_local_services(client, &mut cluster)).await;
+
     Ok(cluster)
 }
 

@@ -241,7 +241,9 @@ fn mark_nodes_in_maintenance(cluster: &ClusterSnapshot, agents: &mut BTreeMap<St
         let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
         // Control plane nodes may always have the exclusion label.
         let is_worker = !node.labels().contains_key("node-role.kubernetes.io/control-plane");
-        let is_drained = agent.is_excluded && (is_cordoned || is_worker) && status.local == 0 && status.routed == 0;
+        // So may workers. If one of them still runs Pods, its agent is needed.
+        let is_unused = is_cordoned || is_worker && agent.is_node_down();
+        let is_drained = agent.is_excluded && is_unused && status.local == 0 && status.routed == 0;
 
         // A node behind a firewall would report the loss of its peers too.
         let has_lost_it =

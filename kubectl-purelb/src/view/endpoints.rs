@@ -1,6 +1,8 @@
 //! A Service's endpoints and target ports.
 
 use crds::ServiceKey;
+use crds::traffic::READ_INTERVAL;
+
 use decisions::endpoint_slice::{NamedPort, protocol_number};
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -8,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::ClusterView;
 use super::verdict::{Health, MIN_ATTEMPTS};
 use crate::cluster::declared_ports::describe_port;
+use crate::cluster::refusals::ServiceRefusals;
 use crate::output::render::join_first;
 
 /// A Service port whose `targetPort` no Pod declares, although the Pods declare other ports.
@@ -106,7 +109,14 @@ impl ClusterView<'_> {
         let may_deny_family = self
             .announced_service(key)
             .is_some_and(|it| it.range_origin().is_some() && it.vips.len() > 1);
-        let is_filtered = may_deny_family || self.lacks_endpoints(key);
+        let was_unready = |refusals: &ServiceRefusals| {
+            let ready_for = declared.ready_since.map(|time| self.seconds_since(time).unsigned_abs());
+
+            let age = refusals.seconds_ago.saturating_add(READ_INTERVAL.as_secs());
+            ready_for.is_some_and(|ready_for| ready_for < age)
+        };
+        let is_filtered =
+            may_deny_family || self.lacks_endpoints(key) || self.traffic.refusals.get(key).is_some_and(was_unready);
 
         // A Service that may work needs more refusals than a scanner causes, because gateways often have a spare port.
         let has_refused = |port: i32| {

@@ -91,23 +91,28 @@ impl ClusterView<'_> {
                 continue;
             }
 
-            let mut nodes_by_gap: BTreeMap<NodeGap, Vec<&str>> = BTreeMap::new();
-            for (name, agent) in unable.into_iter().filter(|(_, agent)| is_untainted(agent)) {
+            let mut nodes_by_gap: BTreeMap<NodeGap, Vec<NamedAgent<'_>>> = BTreeMap::new();
+            for (name, agent) in unable.into_iter().filter(|(_, agent)| agent.is_untainted()) {
                 let gap = match subnet {
                     Some(subnet) => self.find_link_gap(group, subnet, agent, &able),
                     None if self.has_bgp_turned_off(agent) => None,
                     None => find_bgp_gap(agent),
                 };
                 if let Some(gap) = gap {
-                    nodes_by_gap.entry(gap).or_default().push(name);
+                    nodes_by_gap.entry(gap).or_default().push((name, agent));
                 }
             }
 
-            // A missing link is probably a mistake. Racks and nodes without BGP are normal until they can do harm.
             let sole_node = able.first().filter(|_| able.len() == 1).map(|(name, _)| *name);
-            let can_harm = sole_node.is_some() || !vips.local_services.is_empty();
-            nodes_by_gap.retain(|gap, _| can_harm || matches!(gap, NodeGap::Interface(_) | NodeGap::Subnet(_)));
             for (gap, nodes) in nodes_by_gap {
+                let mut exposed = vips.local_services.clone();
+                exposed.retain(|key| self.can_pods_move_to(key, &nodes));
+                // A missing link is probably a mistake. Racks and nodes without BGP are normal until they can do harm.
+                let is_mistake = matches!(gap, NodeGap::Interface(_) | NodeGap::Subnet(_));
+                if !is_mistake && sole_node.is_none() && exposed.is_empty() {
+                    continue;
+                }
+
                 let risk = risks.entry((group, gap.clone())).or_insert_with(|| MoveRisk {
                     group,
                     gap,
@@ -115,8 +120,8 @@ impl ClusterView<'_> {
                     local_services: BTreeSet::new(),
                     sole_node,
                 });
-                risk.nodes.extend(nodes);
-                risk.local_services.extend(&vips.local_services);
+                risk.nodes.extend(nodes.iter().map(|(name, _)| name));
+                risk.local_services.extend(exposed);
             }
         }
         risks.into_values().collect()
@@ -132,6 +137,13 @@ impl ClusterView<'_> {
             !risk.nodes.is_empty() && !risk.local_services.is_empty()
         });
         risks.iter().map(MoveRisk::describe).collect()
+    }
+
+    /// Whether a Service's Pods can be scheduled on any of `nodes`. Pods that weren't read are assumed to run anywhere.
+    fn can_pods_move_to(&self, key: &ServiceKey, nodes: &[NamedAgent<'_>]) -> bool {
+        let sample = self.cluster.declared_ports.get(key);
+        let pods = sample.map_or(&[][..], |it| &it.placements);
+        pods.is_empty() || pods.iter().any(|pod| nodes.iter().any(|(_, node)| node.can_run(pod)))
     }
 
     /// Groups the VIPs by ServiceGroup, subnet and IP family. Routed VIPs have no subnet.
@@ -236,12 +248,18 @@ fn find_bgp_gap(agent: &AgentView<'_>) -> Option<NodeGap> {
     }
 }
 
-/// Whether Pods without tolerations can move to a node.
-fn is_untainted(agent: &AgentView<'_>) -> bool {
-    agent.node.is_some_and(|node| can_run_on(&PodSpec::default(), node))
+impl AgentView<'_> {
+    /// Whether Pods without tolerations can move to this node.
+    pub(crate) fn is_untainted(&self) -> bool {
+        self.can_run(&PodSpec::default())
+    }
+
+    fn can_run(&self, pod: &PodSpec) -> bool {
+        self.node.is_some_and(|node| can_run_on(pod, node))
+    }
 }
 
 /// Whether taints set all these nodes apart, as with edge nodes that alone have a public network.
 fn are_dedicated(agents: &[NamedAgent<'_>]) -> bool {
-    !agents.iter().any(|(_, agent)| is_untainted(agent))
+    !agents.iter().any(|(_, agent)| agent.is_untainted())
 }

@@ -1,6 +1,7 @@
 //! `check` warns of what would fail at the next drain or failover, and is calm about a planned one.
 
 use crds::lbnode::{DsrReason, DsrStatus, Interface, RoutingDaemon};
+use kubectl_purelb::cluster::declared_ports::DeclaredPorts;
 use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, FailedRead};
 use kubectl_purelb::commands::{bgp, check, nodes, status, vips};
 use kubectl_purelb::finding::{Severity, collect_findings};
@@ -123,6 +124,35 @@ fn node_in_another_rack_matters_only_to_local_services_and_sole_owners() {
     set_policy(&mut cluster, "Cluster");
     move_to_subnet(&mut cluster, 1, "10.1.0.2/16");
     assert!(finding_message(&cluster, "PLB234").contains("no node can take over the VIPs from a"));
+}
+
+#[test]
+fn pods_that_cannot_move_to_another_rack_are_not_at_risk() {
+    let mut cluster = healthy_cluster();
+    move_to_subnet(&mut cluster, 2, "10.1.0.3/16");
+    set_policy(&mut cluster, "Local");
+    let sample = DeclaredPorts {
+        placements: serde_json::from_value(json!([{"containers": [], "nodeSelector": {"edge": ""}}])).unwrap(),
+        ..DeclaredPorts::default()
+    };
+    cluster.declared_ports = [(crds::ServiceKey::new("default", "web"), sample)].into();
+    label(&mut cluster, 0, "edge");
+    assert_eq!(severities(&cluster), []);
+
+    label(&mut cluster, 2, "edge");
+    assert_eq!(severities(&cluster), [("PLB234", Severity::Warning)]);
+}
+
+#[test]
+fn missing_session_of_an_excluded_node_is_a_note_only_if_it_is_tainted() {
+    let mut cluster = routed_cluster();
+    daemon_of_c(&mut cluster).problem = Some("no program listens there".to_owned());
+    label(&mut cluster, 2, EXCLUDE_LABEL);
+    agent_status(&mut cluster, 2).withdrawn = true;
+    assert!(severities(&cluster).contains(&("PLB210", Severity::Warning)));
+
+    taint(&mut cluster, 2);
+    assert!(severities(&cluster).iter().all(|(_, it)| *it == Severity::Note));
 }
 
 #[test]
@@ -277,16 +307,15 @@ fn drained_node_that_is_off_is_only_a_note() {
             |it| agent_status(it, 2).renewed = serde_json::from_value(json!("2026-01-01T11:00:00Z")).ok(),
             ("PLB120", Severity::Note),
         ),
-        (
-            |it| label(it, 2, "node-role.kubernetes.io/control-plane"),
-            ("PLB201", Severity::Error),
-        ),
+        // A node that is always excluded can still run Pods.
+        (|it| it.nodes[2].spec = None, ("PLB201", Severity::Error)),
         // The node is up, but a firewall blocks its gossip.
         (|it| agent_status(it, 2).members = 1, ("PLB201", Severity::Error)),
     ];
     for (change, expected) in cases {
         let mut cluster = healthy_cluster();
         label(&mut cluster, 2, EXCLUDE_LABEL);
+        cluster.nodes[2].spec.get_or_insert_default().unschedulable = Some(true);
         agent_status(&mut cluster, 2).withdrawn = true;
         for peer in 0..2 {
             agent_status(&mut cluster, peer).members = 2;

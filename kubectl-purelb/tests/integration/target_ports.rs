@@ -1,5 +1,7 @@
 //! A numeric `targetPort` that no Pod declares.
 
+use std::time::Duration;
+
 use crds::traffic::PortOutcome;
 use kubectl_purelb::cluster::declared_ports::DeclaredPorts;
 use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
@@ -24,8 +26,12 @@ fn cluster_with_ports(protocol: &str, declared: &[&str], outcomes: &[Outcome]) -
     });
     let mut cluster = with_counters(cluster_with(&[&slice.to_string()]));
     cluster.services[0].spec.as_mut().unwrap().ports.as_mut().unwrap()[0].protocol = Some(protocol.to_owned());
-    let ports = declared.iter().map(ToString::to_string).collect();
-    cluster.declared_ports = [(crds::ServiceKey::new("default", "web"), DeclaredPorts { ports })].into();
+    let sample = DeclaredPorts {
+        ports: declared.iter().map(ToString::to_string).collect(),
+        ..DeclaredPorts::default()
+    };
+
+    cluster.declared_ports = [(crds::ServiceKey::new("default", "web"), sample)].into();
 
     for &(node, port, answered_seconds_ago, refusals) in outcomes {
         let state = cluster.program_states.agents.get_mut(node).unwrap();
@@ -105,4 +111,15 @@ fn refusals_count_unless_clients_were_served_since_or_a_scanner_explains_them() 
 #[test]
 fn undeclared_udp_port_has_the_state_that_vips_shows() {
     assert_eq!(vip_state(&cluster_with_ports("UDP", &["80/TCP"], &[])), "unknown ok");
+}
+
+#[test]
+fn refusals_before_the_first_pod_was_ready_are_ignored() {
+    for (ready_for, is_reported) in [(300, false), (900, true)] {
+        let mut cluster = cluster_with_ports("TCP", &["8080/TCP"], &[REFUSED]);
+        for sample in cluster.declared_ports.values_mut() {
+            sample.ready_since = Some(cluster.now - Duration::from_secs(ready_for));
+        }
+        assert_eq!(codes_and_objects(&cluster).len(), usize::from(is_reported));
+    }
 }

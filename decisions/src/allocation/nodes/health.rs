@@ -28,6 +28,9 @@ pub struct HealthReport {
 
 impl HealthReport {
     pub fn from_status(status: &LBNodeStatus) -> Self {
+        // A node without routed VIPs may not be meant to advertise any, so its daemon causes no event.
+        let daemon = status.routing_daemon.as_ref().filter(|_| status.routed > 0);
+
         Self {
             members: status.members,
             is_withdrawn: status.withdrawn,
@@ -35,7 +38,7 @@ impl HealthReport {
                 .problem
                 .as_deref()
                 .map(|problem| truncate(problem, MAX_PROBLEM_BYTES)),
-            daemon: status.routing_daemon.as_ref().map(truncate_daemon_status),
+            daemon: daemon.map(truncate_daemon_status),
             forwarding: status.forwarding.as_ref().map(|forwarding| DsrStatus {
                 reason: truncate_node_text(&forwarding.reason),
                 message: truncate(&forwarding.message, MAX_PROBLEM_BYTES),

@@ -18,7 +18,7 @@ pub(crate) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     // PLB209 and PLB210 report the sessions that are down.
     for risk in view.move_risks().iter().filter(|risk| risk.gap != NodeGap::BgpSession) {
         let finding = PLB234.finding(Subject::group(&view.cluster.namespace, risk.group), risk.describe());
-        // No setting of the group could end this finding, and the Pods' own selectors aren't read.
+        // No setting of the group could end this finding.
         let is_intended = matches!(risk.gap, NodeGap::OtherRange(_));
         findings.push(if is_intended {
             finding.with_severity(Severity::Note)

@@ -389,10 +389,13 @@ fn check_bgp_sessions(view: &ClusterView<'_>) -> Vec<Finding> {
 }
 
 /// A BGP fault is an error only once a VIP depends on the node. It is a mere note if the node isn't meant to advertise
-/// routes, because no routed group selects it, or because the cluster doesn't use BGP.
+/// routes: it is both excluded and tainted, no routed group selects it, or the cluster doesn't use BGP.
 fn bgp_fault_severity(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Severity {
     if agent.has_routed_vips() {
         return Severity::Error;
+    }
+    if agent.is_excluded && !agent.is_untainted() {
+        return Severity::Note;
     }
 
     let is_routed = |group: &Group| match group.announce {

@@ -273,3 +273,15 @@ fn removed_node_is_forgotten() {
     assert!(monitor.next_deadline(secs(1)).is_none() && monitor.due_events(secs(60)).is_empty());
     assert!(monitor.problems.is_empty());
 }
+
+#[test]
+fn routing_daemon_is_monitored_only_with_routed_vips() {
+    for routed in [0, 1] {
+        let status = LBNodeStatus {
+            routed,
+            routing_daemon: report_with_sessions(&[]).daemon,
+            ..LBNodeStatus::default()
+        };
+        assert_eq!(HealthReport::from_status(&status).daemon.is_some(), routed > 0);
+    }
+}
