@@ -23,7 +23,7 @@ use crate::allocation::request::{has_too_many_ports, overridden_load_balancer_ip
 const MAX_WARNINGS_PER_EVENT: usize = 5;
 /// Keeps the command within the 1,024 bytes of an event. The next warning covers the remaining ports.
 const MAX_PORTS_PER_PATCH: usize = 10;
-/// Stands for a NodePort that the API server has yet to allocate.
+/// Stands for a node port that the API server has yet to allocate.
 pub const UNALLOCATED_NODE_PORT: i32 = 0;
 
 /// Like [`lint_metadata`], but assumes that the cluster has no ServiceGroups.
@@ -98,7 +98,7 @@ pub fn lint_limits(service: &Service) -> Option<Notice> {
     Some(Notice::warning(Reason::LimitExceeded, message))
 }
 
-/// Builds a warning event if a Service restricts its clients, but has NodePorts, to which no source ranges apply.
+/// Builds a warning event if a Service restricts its clients, but has node ports, to which no source ranges apply.
 pub fn lint_node_ports(service: &Service) -> Option<Notice> {
     source_ranges::range_origin(service)?;
     let admits_all =

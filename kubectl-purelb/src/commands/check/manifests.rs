@@ -180,7 +180,7 @@ impl CheckedManifests {
     }
 }
 
-/// Parses a Service, and marks the ports that would get a NodePort.
+/// Parses a Service, and marks the ports that would get a node port.
 fn parse_service(object: Value) -> serde_json::Result<Service> {
     let allocates = object.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
     let SlimService(mut service) = serde_json::from_value(object)?;

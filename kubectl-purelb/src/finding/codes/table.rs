@@ -667,7 +667,7 @@ codes! {
         "The team's groups, limits and alerts don't apply to it."
         "`kubectl get services -n envoy-gateway-system`"
         "Use Envoy Gateway's [`GatewayNamespace` mode](gateways.md#give-teams-their-own-pools-limits-and-alerts).";
-    PLB457 Warning [] "NodePorts bypass a Service's source ranges"
+    PLB457 Warning [] "Node ports bypass a Service's source ranges"
         [Latent, SelfContained]
         "Any client that reaches a node can connect."
         "`kubectl get service -n NAMESPACE NAME`"
