@@ -8,6 +8,7 @@ pub mod endpoint_slice;
 #[cfg(test)]
 mod fixtures;
 mod interface_pattern;
+pub mod lbnodeagents;
 mod lists;
 mod netmask_votes;
 pub mod outage;

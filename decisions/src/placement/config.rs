@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::LBNodeAgent;
-use crds::bgp::BgpConfig;
 use crds::lbnodeagent::{
     AddressOptions, DUMMY_INTERFACE, HIDDEN_INTERFACE, LINK_NAME_ADVICE, LocalConfig, is_valid_link_name,
 };
@@ -13,6 +12,7 @@ use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 use regex::Regex;
 
+use crate::lbnodeagents::namespaced_name;
 use crate::placement::dummy_interface::dummy_interfaces;
 use crate::placement::kernel::{AddressLifetime, KernelSnapshot, Link, VipAddress};
 use crate::placement::neighbor::AnnounceSchedule;
@@ -199,22 +199,6 @@ pub(crate) fn select_agent_by<'a>(
     (Some(best), ignored)
 }
 
-/// Selects the LBNodeAgent whose `spec.bgp` applies to a node. One with a matching `nodeSelector` takes precedence over
-/// one without a selector. Ties are broken by name.
-pub fn select_bgp_config<'a>(
-    agents: &[&'a LBNodeAgent],
-    labels: &BTreeMap<String, String>,
-) -> Option<(&'a LBNodeAgent, &'a BgpConfig)> {
-    let matching = agents.iter().filter_map(|agent| {
-        let bgp = agent.spec.bgp.as_ref()?;
-        let selector = agent.spec.selector().ok()?;
-        let is_match = selector.as_ref().is_none_or(|selector| selector.matches(labels));
-        is_match.then(|| ((selector.is_none(), agent.name_any()), (*agent, bgp)))
-    });
-    let (_, chosen) = matching.min_by(|(left, _), (right, _)| left.cmp(right))?;
-    Some(chosen)
-}
-
 impl NodeConfig {
     /// Parses the settings of an LBNodeAgent.
     ///
@@ -308,11 +292,6 @@ fn parse_pattern(pattern: &str) -> Result<Regex, ConfigError> {
         name: pattern.to_owned(),
         cause: error.to_string().lines().last().unwrap_or_default().to_owned(),
     })
-}
-
-/// Formats an LBNodeAgent as `namespace/name`, for messages.
-pub fn namespaced_name(agent: &LBNodeAgent) -> String {
-    format!("{}/{}", agent.namespace().unwrap_or_default(), agent.name_any())
 }
 
 #[cfg(test)]

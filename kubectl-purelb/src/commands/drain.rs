@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use crds::{Parsed, ServiceKey};
-use decisions::placement::config::namespaced_name;
+use decisions::lbnodeagents::namespaced_name;
+
 use decisions::placement::plan::connections_can_follow;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::{Family, ServiceKey};
-use decisions::placement::config::select_bgp_config;
+use decisions::lbnodeagents::select_bgp_config;
 use decisions::placement::plan::VipPolicy;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::PodSpec;

@@ -25,7 +25,8 @@ use crds::bgp::{BgpConfig, BgpNeighbor, RemoteAs, SecretKey};
 use crds::lbnodeagent::{DUMMY_INTERFACE, LocalConfig, is_valid_link_name};
 use crds::problem::ProblemSource;
 use crds::{Family, LBNodeAgent};
-use decisions::placement::config::{self, NodeConfig, select_bgp_config};
+use decisions::lbnodeagents::{namespaced_name, select_bgp_config};
+use decisions::placement::config::{self, NodeConfig};
 use decisions::placement::kernel::KernelSnapshot;
 use ipnet::IpNet;
 use kube::core::SelectorExt;
@@ -276,7 +277,7 @@ fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: SessionInputs<'_>
 
     for agent in agents.iter().filter(|agent| agent.spec.bgp.is_some()) {
         if let Err(error) = agent.spec.selector() {
-            let name = config::namespaced_name(agent);
+            let name = namespaced_name(agent);
             let problem = format!("LBNodeAgent {name}: nodeSelector could not be evaluated ({error})");
             plan.problems.push(problem);
             plan.source.get_or_insert(ProblemSource::lbnodeagent(Some(name)));
@@ -293,7 +294,7 @@ fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: SessionInputs<'_>
         DUMMY_INTERFACE.clone_into(&mut plan.settings.interface);
     }
 
-    let selected = select_bgp_config(agents, &node.labels).map(|(agent, bgp)| (config::namespaced_name(agent), bgp));
+    let selected = select_bgp_config(agents, &node.labels).map(|(agent, bgp)| (namespaced_name(agent), bgp));
     match &selected {
         Some((name, bgp)) => apply_bgp_config(&mut plan, name, bgp, node, ctx),
         None => plan.problems.push(format!(

@@ -10,7 +10,8 @@ use crds::lbnode::{LBNodeStatus, join_problems};
 use crds::problem::{NodeProblem, ProblemReason};
 use crds::{LBNodeAgent, ServiceKey};
 use decisions::Uptime;
-use decisions::placement::config::namespaced_name;
+use decisions::lbnodeagents::namespaced_name;
+
 use decisions::placement::election;
 use decisions::placement::plan::{Placement, UnannouncedReason, routing_nodes};
 use k8s_openapi::api::core::v1::ObjectReference;

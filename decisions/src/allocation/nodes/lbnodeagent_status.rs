@@ -12,7 +12,7 @@ use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 
 use crate::allocation::message_parts::{MAX_LISTED, join_limited};
-use crate::placement::config::{namespaced_name, select_bgp_config};
+use crate::lbnodeagents::{namespaced_name, select_bgp_config};
 
 pub type NodeLabels = BTreeMap<String, String>;
 

@@ -10,7 +10,8 @@ use crds::{Announce, Family, LBNodeAgent, LBNodeStatus};
 use decisions::diagnosis::nodes::{
     DOWN_SESSION_ADVICE, down_sessions, down_sessions_message, is_partitioned, partition_message, silent_daemon_message,
 };
-use decisions::placement::config::{ConfigError, namespaced_name};
+use decisions::lbnodeagents::namespaced_name;
+use decisions::placement::config::ConfigError;
 use ipnet::IpNet;
 use kube::ResourceExt;
 

@@ -123,9 +123,8 @@ fn status_counts_nodes_and_names_problem() {
             None,
         ),
     ] {
-                let agent = lbnodeagent(namespace, &spec);
+        let agent = lbnodeagent(namespace, &spec);
         let (status, found) = build_agent_status(&agent, "purelb", &nodes, &usages, &BTreeMap::new());
-
 
         let problem = status.problem.unwrap_or_default();
         assert_eq!(problem, expected, "{name}");
