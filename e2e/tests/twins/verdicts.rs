@@ -33,9 +33,10 @@ fn last_rounds(rounds: &[Attempt]) -> &[Attempt] {
     &rounds[rounds.len().saturating_sub(LAST_ROUNDS)..]
 }
 
+/// A busy machine delays both at random. The rounds that only the twin lost show how much, so they widen the margin.
 pub(super) fn had_outage(rounds: &[Attempt]) -> bool {
     let wins = rounds.iter().filter(|it| is_worse(&it.twin, &it.ours)).count();
-    count_losses(rounds) >= wins + OUTAGE_ROUNDS
+    count_losses(rounds) >= 2 * wins + OUTAGE_ROUNDS
 }
 
 pub(super) fn ended_with_losses(rounds: &[Attempt]) -> bool {
@@ -123,5 +124,6 @@ mod tests {
         assert!(had_outage(&attempts("S.....SSSS", "SSSSSSSSSS")));
         assert!(!had_outage(&attempts("S...SSSSSS", "SSSSSSSSSS")));
         assert!(!had_outage(&attempts("S.....SSSS", "SSSSSS...S")));
+        assert!(!had_outage(&attempts("LSLSLLSLSLSLSLSLLS", "SLSSSSLSSSSSLSSSSL")));
     }
 }
