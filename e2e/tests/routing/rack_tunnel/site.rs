@@ -81,6 +81,10 @@ impl RackSite {
             }
         }
 
+        // The control plane node has no routing daemon, so its usual taint must keep the Pods away.
+        let taint = "node-role.kubernetes.io/control-plane:NoSchedule";
+        lab.kubectl(["taint", "node", &lab.node("m")?.name, taint]).await?;
+
         // The manual shows two racks.
         let mut values = std::fs::read_to_string(VALUES_FILE)?;
         for (rack, number) in racks.iter().zip(1..).skip(2) {
