@@ -368,7 +368,8 @@ mod tests {
 
         // In each round, all write slots finish a Service, which gets two events.
         let (rounds, per_round) = (300, 2 * MAX_CONCURRENT_WRITES);
-        recorder.set_yielding(true);        let start = Instant::now();
+        recorder.set_yielding(true);
+        let start = Instant::now();
 
         for round in 0..rounds {
             for _ in 0..per_round {
@@ -376,9 +377,8 @@ mod tests {
             }
             tokio::time::sleep(ROUND_TRIP).await;
             if round == 100 {
-                                let written = u32::try_from(server.written.load(Ordering::SeqCst)).unwrap();
+                let written = u32::try_from(server.written.load(Ordering::SeqCst)).unwrap();
                 assert!(written > 0 && ROUND_TRIP * written <= start.elapsed(), "{written}");
-
             }
         }
 

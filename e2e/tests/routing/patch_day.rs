@@ -62,7 +62,7 @@ async fn check_next_moves(lab: &Lab) -> Result<()> {
         lab.exec(node, ["sh", "-ec", &script]).await?;
     }
     lab.apply(&join_manifests(&[
-        &DeploymentManifest::web("default", 1).on_node(w11),
+        &DeploymentManifest::web("default", 1).pod_field("nodeName", w11.as_str()),
         &GroupManifest::local("dmz", "192.168.56.100-192.168.56.109", "192.168.56.0/24")
             .local_field("interface", "dmz0"),
         &ServiceManifest::web("public").group("dmz").policy_local(),
