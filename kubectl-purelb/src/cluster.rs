@@ -3,12 +3,12 @@
 pub(crate) mod api_client;
 mod chart_hooks;
 pub mod clock_offsets;
-pub mod declared_ports;
 pub mod foreign_balancers;
 pub(crate) mod install_namespace;
 pub mod kubeconfig;
 pub mod network_plugins;
 pub mod network_policies;
+pub mod pod_sample;
 pub mod purelb_additions;
 pub(crate) mod refusals;
 pub(crate) mod service_reader;

@@ -1,7 +1,7 @@
 //! The two dashboards: `ui` in a browser, and [`top`] in a terminal. Both show the same [`data`].
 
 pub mod data;
-mod declared_ports_cache;
+mod pod_sample_cache;
 pub mod server;
 pub mod top;
 pub mod traffic;

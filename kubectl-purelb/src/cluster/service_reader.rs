@@ -19,19 +19,19 @@ use kube::api::{Api, ListParams};
 use tokio::time::timeout;
 
 use super::api_client::{get_object, is_forbidden_listing, list_objects, server_time};
-use super::declared_ports::DeclaredPorts;
 use super::network_policies::PolicyNamespace;
+use super::pod_sample::PodSample;
 use super::refusals::find_refusals;
 use super::snapshot::{ClusterSnapshot, FailedRead, parse_service_target};
 use crate::output::render::{describe_causes, join_all, pluralize};
 
 /// A Service's Pods are mostly alike, so a sample shows their ports and labels.
 const MAX_SELECTED_PODS: u32 = 50;
-/// The number of Services whose declared ports are read at once, with two requests each.
-pub(crate) const MAX_PORT_READS: usize = 16;
+/// The number of Services whose Pods are read at once, with two requests each.
+pub(crate) const MAX_SAMPLE_READS: usize = 16;
 /// The name of the [`FailedRead`] for Services whose declared ports are missing.
 pub(crate) const TARGET_PORTS: &str = "targetPorts";
-const PORT_READ_TIMEOUT: Duration = Duration::from_secs(3);
+const SAMPLE_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn complete_snapshot(
     client: &Client,
@@ -64,15 +64,15 @@ pub(crate) fn explained_services(cluster: &ClusterSnapshot, target: &str, namesp
     explained.collect()
 }
 
-/// Adds the declared ports of the Services that refuse their clients. A healthy cluster needs no request for that.
+/// Adds the declared ports of the Services that refuse their clients.
 pub(super) async fn add_ports_of_refusing_services(client: &Client, cluster: &mut ClusterSnapshot) {
     let mut refusing: Vec<_> = find_refusals(&cluster.program_states).into_iter().collect();
     refusing.sort_by_key(|(_, refusals)| Reverse(refusals.by_port.values().copied().max()));
 
-    let reads = refusing.iter().take(MAX_PORT_READS);
-    let results = join_futures(reads.map(|(key, _)| read_declared_ports(client, key))).await;
+    let reads = refusing.iter().take(MAX_SAMPLE_READS);
+    let results = join_futures(reads.map(|(key, _)| read_pod_sample(client, key))).await;
     let keys = refusing.iter().map(|(key, _)| key.clone());
-    cluster.declared_ports = keys.zip(results).filter_map(|(key, it)| Some((key, it?))).collect();
+    cluster.pod_samples = keys.zip(results).filter_map(|(key, it)| Some((key, it?))).collect();
     record_unread_ports(cluster, refusing.len());
 }
 
@@ -94,15 +94,15 @@ pub(super) async fn add_pods_of_local_services(client: &Client, cluster: &mut Cl
     let is_local = |spec: &ServiceSpec| spec.external_traffic_policy.as_deref() == Some("Local");
     let services = cluster.services.iter().filter(|it| !ingress(it).is_empty());
     let local = services.filter(|it| it.spec.as_ref().is_some_and(is_local));
-    let keys: Vec<_> = local.map(ServiceKey::of).take(MAX_PORT_READS).collect();
-    let results = join_futures(keys.iter().map(|key| read_declared_ports(client, key))).await;
+    let keys: Vec<_> = local.map(ServiceKey::of).take(MAX_SAMPLE_READS).collect();
+    let results = join_futures(keys.iter().map(|key| read_pod_sample(client, key))).await;
     let samples = keys.into_iter().zip(results).filter_map(|(key, it)| Some((key, it?)));
-    cluster.declared_ports.extend(samples);
+    cluster.pod_samples.extend(samples);
 }
 
 /// Lists the Services that lack declared ports as not checked. `wanted` is the number that should have them.
 pub(crate) fn record_unread_ports(cluster: &mut ClusterSnapshot, wanted: usize) {
-    let unread = wanted.saturating_sub(cluster.declared_ports.len());
+    let unread = wanted.saturating_sub(cluster.pod_samples.len());
     if unread > 0 {
         cluster.failed_reads.push(FailedRead {
             resource: TARGET_PORTS.to_owned(),
@@ -112,13 +112,13 @@ pub(crate) fn record_unread_ports(cluster: &mut ClusterSnapshot, wanted: usize) 
 }
 
 /// Returns `None` if the Service or its Pods can't be read.
-pub(crate) async fn read_declared_ports(client: &Client, key: &ServiceKey) -> Option<DeclaredPorts> {
+pub(crate) async fn read_pod_sample(client: &Client, key: &ServiceKey) -> Option<PodSample> {
     let read = async {
         let spec = read_spec(client, key).await?;
         let pods = read_selected_pods(client, &key.namespace, &spec).await.ok()?;
-        Some(DeclaredPorts::from_pods(&pods))
+        Some(PodSample::from_pods(&pods))
     };
-    timeout(PORT_READ_TIMEOUT, Box::pin(read)).await.ok()?
+    timeout(SAMPLE_READ_TIMEOUT, Box::pin(read)).await.ok()?
 }
 
 async fn add_service_details(client: &Client, cluster: &mut ClusterSnapshot, key: ServiceKey) {
@@ -133,9 +133,7 @@ async fn add_service_details(client: &Client, cluster: &mut ClusterSnapshot, key
         let pods = cluster.or_record_failure("pods", pods);
         cluster.selected_pods.insert(key.clone(), pods);
     } else if let Ok(pods) = pods {
-        cluster
-            .declared_ports
-            .insert(key.clone(), DeclaredPorts::from_pods(&pods));
+        cluster.pod_samples.insert(key.clone(), PodSample::from_pods(&pods));
     }
     cluster.full_specs.insert(key, spec);
 }

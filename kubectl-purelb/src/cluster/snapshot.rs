@@ -18,9 +18,9 @@ use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
 use kube::{Resource, ResourceExt};
 
-use super::declared_ports::DeclaredPorts;
 use super::network_plugins::NetworkPlugins;
 use super::network_policies::PolicyNamespace;
+use super::pod_sample::PodSample;
 use super::purelb_additions::PurelbAdditions;
 use super::state_keys::StateKeys;
 use super::subject::Subject;
@@ -48,9 +48,9 @@ pub struct ClusterSnapshot {
     /// A sample of the running Pods of the Services that `explain` shows. The Pods are read only for users who may not
     /// read the traffic counters.
     pub selected_pods: BTreeMap<ServiceKey, Vec<Pod>>,
-    /// The ports that a Service's Pods declare. `explain` and the dashboards read them, and the other commands
-    /// only for Services that refuse their clients.
-    pub declared_ports: BTreeMap<ServiceKey, DeclaredPorts>,
+    /// A sample of each Service's Pods. `explain` and the dashboards always read it. The other commands read it only
+    /// for Services that refuse their clients, or whose Pods might move to an unsuitable node.
+    pub pod_samples: BTreeMap<ServiceKey, PodSample>,
     /// The EndpointSlices, with only the fields that the agents read.
     pub slices: Vec<endpoint_slice::SlimEndpointSlice>,
     pub api_server_ips: Vec<IpAddr>,

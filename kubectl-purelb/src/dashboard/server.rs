@@ -45,7 +45,7 @@ const REFRESH_AFTER_REQUEST: Duration = Duration::from_secs(10);
 /// How long a request waits for a new snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long Explain waits for the ports that a Service's Pods declare.
-const DECLARED_PORTS_TIMEOUT: Duration = Duration::from_secs(8);
+const POD_SAMPLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 const PAGE_HTML: &str = include_str!("ui/page.html");
 const PAGE_CSS: &str = include_str!("ui/page.css");
@@ -188,7 +188,7 @@ impl SnapshotCache {
 
     /// Has the refresh loop read the Pods of an Explain target first. Returns its Services whose Pods are still unread,
     /// unless they were requested before.
-    pub(crate) fn request_declared_ports(&self, target: &str) -> Vec<ServiceKey> {
+    pub(crate) fn request_pod_samples(&self, target: &str) -> Vec<ServiceKey> {
         let Some(latest) = self.state.borrow().latest.clone() else {
             return Vec::new();
         };
@@ -199,18 +199,18 @@ impl SnapshotCache {
         }
 
         keys.retain(|key| {
-            !cluster.declared_ports.contains_key(key) && cluster.find_service(key).is_some_and(is_load_balancer)
+            !cluster.pod_samples.contains_key(key) && cluster.find_service(key).is_some_and(is_load_balancer)
         });
         keys
     }
 
     /// Waits until a snapshot has the declared ports of an Explain target, because its next step depends on them.
-    async fn wait_for_declared_ports(&self, target: &str) {
-        let unread = self.request_declared_ports(target);
-        let has_ports = |it: &Arc<CachedSnapshot>| unread.iter().all(|key| it.cluster.declared_ports.contains_key(key));
+    async fn wait_for_pod_samples(&self, target: &str) {
+        let unread = self.request_pod_samples(target);
+        let has_ports = |it: &Arc<CachedSnapshot>| unread.iter().all(|key| it.cluster.pod_samples.contains_key(key));
         let mut receiver = self.subscribe();
         let read = receiver.wait_for(|state| state.error.is_some() || state.latest.iter().all(has_ports));
-        _ = timeout(DECLARED_PORTS_TIMEOUT, read).await;
+        _ = timeout(POD_SAMPLE_TIMEOUT, read).await;
     }
 
     /// Waits until a client wants data.
@@ -476,7 +476,7 @@ impl DashboardServer {
     }
 
     async fn serve_explain(&self, target: String) -> HttpResponse {
-        self.cache.wait_for_declared_ports(&target).await;
+        self.cache.wait_for_pod_samples(&target).await;
         let namespace = self.cache.namespace.clone();
         self.query_snapshot(move |view| {
             let explanations = explain::explain_target(view, &target, &namespace)?;

@@ -506,7 +506,7 @@ pub(crate) async fn run_top(client: Client, options: DashboardOptions) -> Result
                     Some(KeyAction::Quit) => break Ok(()),
                     Some(action) => {
                         if let KeyAction::Explain(target) = &action {
-                            cache.request_declared_ports(target);
+                            cache.request_pod_samples(target);
                         }
                         let (title, text) = popup_contents(&state.borrow(), &action, &namespace);
                         screen.show_popup(&title, text);

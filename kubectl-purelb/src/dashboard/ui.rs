@@ -16,7 +16,7 @@ use super::server::{AccessRules, SnapshotCache};
 use super::traffic_poller::TrafficPoller;
 use crate::cluster::snapshot::ClusterSnapshot;
 use crate::cluster::snapshot_reader::{SnapshotOptions, read_snapshot};
-use crate::dashboard::declared_ports_cache::DeclaredPortsCache;
+use crate::dashboard::pod_sample_cache::PodSampleCache;
 use crate::platform::open_command;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,7 +58,7 @@ pub(crate) async fn run_dashboard(
     ))
     .await?;
     TrafficPoller::default().add_traffic(&client, &mut snapshot).await;
-    Box::pin(DeclaredPortsCache::default().add_to_snapshot(&client, &mut snapshot, &[])).await;
+    Box::pin(PodSampleCache::default().add_to_snapshot(&client, &mut snapshot, &[])).await;
     publish_snapshot(&cache, Ok(snapshot)).await;
 
     let token = server::generate_token()?;
@@ -72,7 +72,7 @@ pub(crate) async fn run_dashboard(
 /// Reads the cluster repeatedly while a client wants data.
 pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cache: Arc<SnapshotCache>) -> Infallible {
     let mut traffic = TrafficPoller::default();
-    let mut declared_ports = DeclaredPortsCache::default();
+    let mut pod_samples = PodSampleCache::default();
     let mut pacer = ReadPacer::default();
     loop {
         cache.wait_for_request().await;
@@ -83,7 +83,7 @@ pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cach
             snapshot.unwrap_or_else(|_| Err(anyhow!("the API server has not answered for {READ_TIMEOUT:?}")));
         if let Ok(snapshot) = &mut snapshot {
             traffic.add_traffic(&client, snapshot).await;
-            Box::pin(declared_ports.add_to_snapshot(&client, snapshot, &cache.explained_services())).await;
+            Box::pin(pod_samples.add_to_snapshot(&client, snapshot, &cache.explained_services())).await;
         }
 
         let has_succeeded = snapshot.is_ok();

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::ClusterView;
 use super::verdict::{Health, MIN_ATTEMPTS};
-use crate::cluster::declared_ports::describe_port;
+use crate::cluster::pod_sample::describe_port;
 use crate::cluster::refusals::ServiceRefusals;
 use crate::output::render::join_first;
 
@@ -89,7 +89,7 @@ impl ClusterView<'_> {
     /// Finds a port with an undeclared `targetPort`, unless its replies show that the Pods listen there. A port that
     /// has refused connections comes first.
     pub(crate) fn undeclared_target_port(&self, key: &ServiceKey) -> Option<UndeclaredPort> {
-        let declared = self.cluster.declared_ports.get(key).filter(|it| !it.ports.is_empty())?;
+        let declared = self.cluster.pod_samples.get(key).filter(|it| !it.ports.is_empty())?;
         let has_replied = |port: i32, protocol: &str| {
             let counted = self.traffic_by_node(key).iter().flat_map(|traffic| traffic.ports);
             let mut counted = counted.filter(|it| i32::from(it.port) == port && it.protocol == protocol);

@@ -141,7 +141,7 @@ impl ClusterView<'_> {
 
     /// Whether a Service's Pods can be scheduled on any of `nodes`. Pods that weren't read are assumed to run anywhere.
     fn can_pods_move_to(&self, key: &ServiceKey, nodes: &[NamedAgent<'_>]) -> bool {
-        let sample = self.cluster.declared_ports.get(key);
+        let sample = self.cluster.pod_samples.get(key);
         let pods = sample.map_or(&[][..], |it| &it.placements);
         pods.is_empty() || pods.iter().any(|pod| nodes.iter().any(|(_, node)| node.can_run(pod)))
     }

@@ -1,7 +1,7 @@
 //! `check` warns of what would fail at the next drain or failover, and is calm about a planned one.
 
 use crds::lbnode::{DsrReason, DsrStatus, Interface, RoutingDaemon};
-use kubectl_purelb::cluster::declared_ports::DeclaredPorts;
+use kubectl_purelb::cluster::pod_sample::PodSample;
 use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, FailedRead};
 use kubectl_purelb::commands::{bgp, check, nodes, status, vips};
 use kubectl_purelb::finding::{Severity, collect_findings};
@@ -131,11 +131,11 @@ fn pods_that_cannot_move_to_another_rack_are_not_at_risk() {
     let mut cluster = healthy_cluster();
     move_to_subnet(&mut cluster, 2, "10.1.0.3/16");
     set_policy(&mut cluster, "Local");
-    let sample = DeclaredPorts {
+    let sample = PodSample {
         placements: serde_json::from_value(json!([{"containers": [], "nodeSelector": {"edge": ""}}])).unwrap(),
-        ..DeclaredPorts::default()
+        ..PodSample::default()
     };
-    cluster.declared_ports = [(crds::ServiceKey::new("default", "web"), sample)].into();
+    cluster.pod_samples = [(crds::ServiceKey::new("default", "web"), sample)].into();
     label(&mut cluster, 0, "edge");
     assert_eq!(severities(&cluster), []);
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crds::traffic::PortOutcome;
-use kubectl_purelb::cluster::declared_ports::DeclaredPorts;
+use kubectl_purelb::cluster::pod_sample::PodSample;
 use kubectl_purelb::cluster::snapshot::ClusterSnapshot;
 use kubectl_purelb::dashboard::data::build_dashboard;
 use kubectl_purelb::view::ClusterView;
@@ -26,12 +26,12 @@ fn cluster_with_ports(protocol: &str, declared: &[&str], outcomes: &[Outcome]) -
     });
     let mut cluster = with_counters(cluster_with(&[&slice.to_string()]));
     cluster.services[0].spec.as_mut().unwrap().ports.as_mut().unwrap()[0].protocol = Some(protocol.to_owned());
-    let sample = DeclaredPorts {
+    let sample = PodSample {
         ports: declared.iter().map(ToString::to_string).collect(),
-        ..DeclaredPorts::default()
+        ..PodSample::default()
     };
 
-    cluster.declared_ports = [(crds::ServiceKey::new("default", "web"), sample)].into();
+    cluster.pod_samples = [(crds::ServiceKey::new("default", "web"), sample)].into();
 
     for &(node, port, answered_seconds_ago, refusals) in outcomes {
         let state = cluster.program_states.agents.get_mut(node).unwrap();
@@ -117,7 +117,7 @@ fn undeclared_udp_port_has_the_state_that_vips_shows() {
 fn refusals_before_the_first_pod_was_ready_are_ignored() {
     for (ready_for, is_reported) in [(300, false), (900, true)] {
         let mut cluster = cluster_with_ports("TCP", &["8080/TCP"], &[REFUSED]);
-        for sample in cluster.declared_ports.values_mut() {
+        for sample in cluster.pod_samples.values_mut() {
             sample.ready_since = Some(cluster.now - Duration::from_secs(ready_for));
         }
         assert_eq!(codes_and_objects(&cluster).len(), usize::from(is_reported));

@@ -12,25 +12,25 @@ use futures::future::join_all;
 use kube::{Client, ResourceExt};
 use tokio::time::Instant;
 
-use crate::cluster::declared_ports::DeclaredPorts;
+use crate::cluster::pod_sample::PodSample;
 use crate::cluster::refusals::find_refusals;
-use crate::cluster::service_reader::{MAX_PORT_READS, read_declared_ports, record_unread_ports};
+use crate::cluster::service_reader::{MAX_SAMPLE_READS, read_pod_sample, record_unread_ports};
 use crate::cluster::snapshot::ClusterSnapshot;
 
 /// How soon a failed read is repeated. A missing permission must not cause requests at each refresh.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Keeps the declared ports of all LoadBalancer Services for a dashboard. It reads a Service's Pods again only when its
+/// Keeps the Pod samples of all LoadBalancer Services for a dashboard. It reads a Service's Pods again only when its
 /// EndpointSlices have changed.
 #[derive(Debug, Default)]
-pub(crate) struct DeclaredPortsCache {
+pub(crate) struct PodSampleCache {
     entries: BTreeMap<ServiceKey, CacheEntry>,
 }
 
 #[derive(Debug)]
 struct CacheEntry {
     /// `None` if the read failed.
-    declared: Option<DeclaredPorts>,
+    declared: Option<PodSample>,
     slice_version: u64,
     read_at: Instant,
 }
@@ -41,7 +41,7 @@ impl CacheEntry {
     }
 }
 
-impl DeclaredPortsCache {
+impl PodSampleCache {
     /// Reads the Pods of some new or changed Services, and adds all known ports to the snapshot. The `explained`
     /// Services come first, and then those that refuse their clients.
     pub(crate) async fn add_to_snapshot(
@@ -61,9 +61,9 @@ impl DeclaredPortsCache {
             let read_at = self.entries.get(key).map(|entry| entry.read_at);
             (!explained.contains(key), !refusals.contains_key(key), read_at)
         });
-        outdated.truncate(MAX_PORT_READS);
+        outdated.truncate(MAX_SAMPLE_READS);
 
-        let results = join_all(outdated.iter().map(|(key, _)| read_declared_ports(client, key))).await;
+        let results = join_all(outdated.iter().map(|(key, _)| read_pod_sample(client, key))).await;
         for ((key, slice_version), declared) in outdated.into_iter().zip(results) {
             let entry = CacheEntry {
                 declared,
@@ -75,7 +75,7 @@ impl DeclaredPortsCache {
 
         let entries = self.entries.iter();
         let known = entries.filter_map(|(key, entry)| Some((key.clone(), entry.declared.clone()?)));
-        cluster.declared_ports = known.collect();
+        cluster.pod_samples = known.collect();
         record_unread_ports(cluster, service_count);
     }
 }

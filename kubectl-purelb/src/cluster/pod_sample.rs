@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::jiff::Timestamp;
 
 #[derive(Clone, Debug, Default)]
-pub struct DeclaredPorts {
+pub struct PodSample {
     /// The container ports of a sample of the Service's Pods, such as `80/TCP`.
     pub ports: BTreeSet<String>,
     /// The Pods' distinct scheduling constraints. All other fields are empty.
@@ -18,7 +18,7 @@ pub struct DeclaredPorts {
     pub ready_since: Option<Timestamp>,
 }
 
-impl DeclaredPorts {
+impl PodSample {
     pub(crate) fn from_pods(pods: &[Pod]) -> Self {
         let specs = pods.iter().filter_map(|pod| pod.spec.as_ref());
         let mut placements: Vec<_> = specs.clone().map(scheduling_constraints).collect();
