@@ -45,7 +45,7 @@ pub struct CheckReport {
     pub findings: Vec<Finding>,
     #[serde(skip)]
     passed: Vec<(FindingArea, String)>,
-    /// What the plugin can't verify in this cluster, even with all permissions.
+    /// The things that the plugin can't verify in this cluster, even with all permissions.
     #[serde(skip)]
     unverified: Vec<String>,
     #[serde(rename = "notAsked")]

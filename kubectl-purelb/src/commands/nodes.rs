@@ -105,7 +105,7 @@ pub struct DrainSimulation {
     node: String,
     moves: Vec<SimulatedMove>,
     lost: Vec<OrphanedVip>,
-    /// What would fail once the node's Pods are evicted.
+    /// The failures to expect once the node's Pods are evicted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }

@@ -17,7 +17,7 @@ use crate::output::render::join_first;
 
 const MAX_LISTED: usize = 4;
 
-/// What keeps a node from announcing a group's VIPs.
+/// The reason why a node can't announce a group's VIPs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeGap {
     /// The group's `interface` is missing or down.

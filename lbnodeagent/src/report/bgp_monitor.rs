@@ -40,7 +40,7 @@ pub struct DaemonSnapshot {
 }
 
 impl DaemonSnapshot {
-    /// Asks the daemon about `vips`, and about its sessions. See [`needed_families`] for `families`.
+    /// Asks the daemon about `vips`, and about its sessions. See `needed_families` for `families`.
     pub async fn read(daemon: &DaemonSocket, vips: BTreeSet<IpAddr>, families: &BTreeSet<Family>) -> Self {
         let result = timeout(QUERY_TIMEOUT, query_daemon(daemon)).await;
         let sessions = result.unwrap_or_else(|_| Err("no answer within five seconds".to_owned()));

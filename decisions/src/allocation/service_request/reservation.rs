@@ -11,7 +11,7 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::ledger::reservations::ReservedAddress;
 use crate::allocation::request::{AddressRequest, RESERVATION, parse_families};
 
-/// What the reservations for a Service add to its request.
+/// The additions that reservations make to a Service's request.
 #[derive(Default)]
 pub(crate) struct ReservedRequest {
     pub(super) pins: Vec<IpAddr>,
