@@ -34,7 +34,7 @@ fn services() -> Vec<(&'static str, &'static str, Value)> {
         (
             "ranges",
             "10.31.200.35",
-            json!({"loadBalancerSourceRanges": ["10.31.188.200/32"]}),
+            json!({"loadBalancerSourceRanges": ["10.31.188.200/32"], "allocateLoadBalancerNodePorts": false}),
         ),
         ("scanned", "10.31.200.36", app("web")),
         ("scanned-remote", "10.31.200.37", json!({"selector": {"name": "w12"}})),
