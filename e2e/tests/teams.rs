@@ -134,7 +134,8 @@ async fn wait_for_plugin(lab: &Lab, command: &str, parts: &[&str]) -> Result<boo
 fn team_member_with_view_gets_hints_and_checks_files() -> Result<()> {
     let group = GroupManifest::remote("default", "10.200.0.1-10.200.0.9", "10.200.0.0/24");
     Lab::with_allocator(&join_manifests(&[&group]), async |lab, _allocator| {
-        let web = ServiceManifest::web("web").fields(json!({"loadBalancerSourceRanges": ["10.1.0.0/16"]}));
+        let web = ServiceManifest::web("web").without_node_ports();
+        let web = web.fields(json!({"loadBalancerSourceRanges": ["10.1.0.0/16"]}));
         let objects = join_manifests(&[&web, &SHOP_OBJECTS]);
         apply_with_retries(lab, &objects, LONG_TIMEOUT).await?;
         lab.patch_status("pod", "default", "web", json!({"phase": "Running"}))
