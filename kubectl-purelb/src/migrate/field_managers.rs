@@ -1,7 +1,7 @@
 //! Gives the fields that a class change has touched back to their managers.
 //!
-//! Whoever changes a field becomes its only manager. Server-side apply, as in Helm 4, could then neither change the
-//! field without a conflict, nor remove it.
+//! A patch transfers the ownership of each changed field to the plugin. If the plugin kept it, Helm 4 and other users
+//! of server-side apply would get a conflict when they change the field, and couldn't remove it.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use serde_json::Value;
