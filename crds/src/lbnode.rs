@@ -509,8 +509,8 @@ pub struct AnnouncedAddress {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HidingStatus {
-    /// `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `Talos` or
-    /// `CalicoFirstFound`. The last two apply only to some VIPs.
+    /// `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `TalosControlPlane`,
+    /// `KubeSpan`, `Talos`, `K3s` or `CalicoFirstFound`. The last three apply only to some VIPs.
     pub reason: String,
     /// Why some or all of those VIPs can't be hidden: `ArpIgnore`, `CalicoMethod`, `CalicoUnreadable` or `NoLink`.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -253,6 +253,16 @@ pub(crate) async fn pretend_talos(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+async fn set_control_plane_role(lab: &Lab, has_role: bool) -> Result<()> {
+    let label = format!(
+        "node-role.kubernetes.io/control-plane{}",
+        if has_role { "=" } else { "-" }
+    );
+    lab.kubectl(["label", "--overwrite", "node", &lab.node("m")?.name, &label])
+        .await
+        .map(drop)
+}
+
 /// Waits until Talos would choose `expected` on m: the lowest address with global scope on a link that is up.
 async fn wait_for_lowest_address(lab: &Lab, expected: &str) -> Result<()> {
     wait_until(&format!("Talos chooses {expected}"), WAIT_TIMEOUT, async || {
@@ -275,6 +285,7 @@ fn talos_sees_no_vip_below_the_node_ip() -> Result<()> {
     Lab::run(one_node(), async |lab| {
         lab.install().await?;
         pretend_talos(&lab).await?;
+        set_control_plane_role(&lab, false).await?;
         lab.start_product().await?;
         lab.apply(&join_manifests(&[
             &local_group(),
@@ -305,6 +316,58 @@ fn talos_sees_no_vip_below_the_node_ip() -> Result<()> {
         lab.set_hidden(None).await?;
         wait_for_lowest_address(&lab, "10.31.188.1").await?;
         check_link(&lab, "m", ROUTED_VIP, "kube-lb0").await
+    })
+}
+
+#[test]
+fn talos_sees_no_vip_beside_etcd_or_kubespan() -> Result<()> {
+    Lab::run(one_node(), async |lab| {
+        lab.install().await?;
+        pretend_talos(&lab).await?;
+        let product = lab.start_product().await?;
+        let monitor = lab.start_process("m", "monitor", ["ip", "-4", "-oneline", "monitor", "address"], &[])?;
+        lab.apply(&join_manifests(&[&local_group(), &ServiceManifest::web("web")]))
+            .await?;
+        wait_for_link(&lab, "m", HIGH_VIP, HIDDEN_INTERFACE).await?;
+
+        product.agent("m")?.stop().await?;
+        lab.start_agent("m").await?;
+        wait_for_ready_agent(&lab, "m").await?;
+        wait_for_explanation(&lab, "web", "Talos restarts etcd").await?;
+        let changes = monitor.log();
+        ensure!(!changes.contains("eth0"), "etcd restarts: {changes}");
+
+        set_control_plane_role(&lab, false).await?;
+        wait_for_link(&lab, "m", HIGH_VIP, "eth0").await?;
+        run_script(&lab, "m", "ip link add kubespan type bridge").await?;
+        wait_for_link(&lab, "m", HIGH_VIP, HIDDEN_INTERFACE).await?;
+        wait_for_explanation(&lab, "web", "KubeSpan").await?;
+        run_script(&lab, "m", "ip link delete kubespan").await?;
+        wait_for_link(&lab, "m", HIGH_VIP, "eth0").await
+    })
+}
+
+#[test]
+fn k3s_finds_no_vip_on_the_interface_of_its_node_ip() -> Result<()> {
+    Lab::run(one_node(), async |lab| {
+        lab.install().await?;
+        lab.start_product().await?;
+        lab.apply(&join_manifests(&[&local_group(), &ServiceManifest::web("web")]))
+            .await?;
+
+        for (flags, interface) in [
+            ("--flannel-iface eth0", HIDDEN_INTERFACE),
+            ("--flannel-iface eth1", "eth0"),
+            ("--flannel-iface eth0", HIDDEN_INTERFACE),
+            ("--flannel-iface eth0 --node-ip 10.31.188.1", "eth0"),
+        ] {
+            let arguments: Vec<&str> = std::iter::once("server").chain(flags.split(' ')).collect();
+            let annotation = format!("k3s.io/node-args={}", json!(arguments));
+            lab.kubectl(["annotate", "--overwrite", "nodes", "--all", &annotation])
+                .await?;
+            wait_for_link(&lab, "m", HIGH_VIP, interface).await?;
+        }
+        Ok(())
     })
 }
 

@@ -4,6 +4,8 @@
 //! on a link that stays down. Linux still answers ARP for it on the uplink, but programs that look for the node IP skip
 //! it. IPv6 VIPs are never hidden, because Linux answers neighbour solicitations only for the uplink's own addresses.
 
+mod distributions;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -11,16 +13,11 @@ use crds::AddressRange;
 use ipnet::IpNet;
 use strum::{Display, EnumString};
 
+pub use self::distributions::{
+    KUBESPAN_INTERFACE, MICROK8S_LABEL, has_control_plane_label, is_talos_image, k3s_node_ip_interface,
+};
 use crate::placement::calico::Ipv4Detection;
 use crate::placement::node_identity::IdentityProgram;
-
-/// The label that MicroK8s gives to its Nodes.
-pub const MICROK8S_LABEL: &str = "microk8s.io/cluster";
-
-/// Whether a Node with this `status.nodeInfo.osImage` runs Talos.
-pub fn is_talos_image(os_image: &str) -> bool {
-    os_image.starts_with("Talos")
-}
 
 /// Why a VIP is hidden. LBNodes store the variants' names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString)]
@@ -30,7 +27,10 @@ pub enum HidingReason {
     AdoptedByFlannel,
     AdoptedByKubelet,
     MicroK8s,
+    TalosControlPlane,
+    KubeSpan,
     Talos,
+    K3s,
     CalicoFirstFound,
 }
 
@@ -51,7 +51,10 @@ impl HidingReason {
             Self::AdoptedByFlannel => "Flannel has taken a VIP for the node IP before",
             Self::AdoptedByKubelet => "the kubelet has taken a VIP for the node IP before",
             Self::MicroK8s => "a single MicroK8s node restarts its containers when its addresses change",
+            Self::TalosControlPlane => "Talos restarts etcd when a control-plane node's addresses change",
+            Self::KubeSpan => "Talos's KubeSpan would route DSR traffic for it into the tunnel",
             Self::Talos => "Talos would take it for the node IP",
+            Self::K3s => "k3s without --node-ip can't start while its --flannel-iface has a second IPv4 address",
             Self::CalicoFirstFound => "Calico's method first-found would take it for the node IP",
         }
     }
@@ -93,7 +96,15 @@ impl HidingObstacle {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Platform {
     /// Talos gives the kubelet and etcd the lowest address that has global scope and is on a link that is up.
-    Talos { node_ip: IpAddr },
+    Talos {
+        node_ip: IpAddr,
+        /// etcd listens on every visible address in its subnets, and restarts when they change.
+        is_control_plane: bool,
+        /// KubeSpan routes every visible address of another node through WireGuard.
+        has_kubespan: bool,
+    },
+    /// k3s takes the node IP from this uplink. See [`k3s_node_ip_interface`].
+    K3s { uplink: u32 },
     /// A single MicroK8s node restarts all containers whenever the output of `hostname -I` changes.
     SingleMicroK8s,
 }
@@ -127,6 +138,7 @@ pub struct HiddenVip {
 enum Selection {
     All,
     Below(IpAddr),
+    OnLink(u32),
     OnUnnumberedLinks,
 }
 
@@ -135,7 +147,12 @@ impl VipHiding {
     fn rules(&self) -> impl Iterator<Item = (HidingReason, Selection)> {
         let by_platform = self.platform.map(|platform| match platform {
             Platform::SingleMicroK8s => (HidingReason::MicroK8s, Selection::All),
-            Platform::Talos { node_ip } => (HidingReason::Talos, Selection::Below(node_ip)),
+            Platform::Talos {
+                is_control_plane: true, ..
+            } => (HidingReason::TalosControlPlane, Selection::All),
+            Platform::Talos { has_kubespan: true, .. } => (HidingReason::KubeSpan, Selection::All),
+            Platform::Talos { node_ip, .. } => (HidingReason::Talos, Selection::Below(node_ip)),
+            Platform::K3s { uplink } => (HidingReason::K3s, Selection::OnLink(uplink)),
         });
         let may_be_first_found = self.calico.is_first_found || self.calico.is_pending;
         let by_calico = (may_be_first_found && !self.unnumbered_links.is_empty())
@@ -160,6 +177,7 @@ impl VipHiding {
         let (reason, _) = self.rules().find(|(_, selection)| match selection {
             Selection::All => true,
             Selection::Below(node_ip) => vip < *node_ip,
+            Selection::OnLink(link) => *link == uplink,
             Selection::OnUnnumberedLinks => self.unnumbered_links.contains(&uplink),
         })?;
 
@@ -189,7 +207,7 @@ impl VipHiding {
     /// An aggregated VIP never does. Linux requires one scope for all addresses of a prefix, so they could only change
     /// together, and an agent that doesn't know the scope could add no further VIP.
     pub fn narrows_scope(&self, vip: IpAddr, prefix_len: u8) -> bool {
-        let is_below_node = matches!(self.platform, Some(Platform::Talos { node_ip }) if vip < node_ip);
+        let is_below_node = matches!(self.platform, Some(Platform::Talos { node_ip, .. }) if vip < node_ip);
         is_below_node && vip.is_ipv4() && prefix_len == 32 && self.configured != Some(false)
     }
 }

@@ -13,7 +13,7 @@ use kube::{Resource, ResourceExt};
 use serde::Deserialize;
 
 use crate::lists::parse_valid;
-use crate::placement::hiding::is_talos_image;
+use crate::placement::hiding::{is_talos_image, k3s_node_ip_interface};
 use crate::placement::node_identity::{IdentityProgram, annotated_identities};
 use crate::placement::plan::LabelDigests;
 
@@ -128,6 +128,7 @@ impl From<RawNode> for SlimNode {
                 lacks_network: conditions.iter().any(reports_no_network) || has_taint(CILIUM_NOT_READY_TAINT),
                 is_shutting_down: ready_messages.any(|message| message.contains(SHUTDOWN_MESSAGE)),
                 is_talos: os_image.as_deref().is_some_and(is_talos_image),
+                k3s_interface: k3s_node_ip_interface(&annotations).map(Into::into),
                 plugin_ips: annotated_identities(&annotations).collect(),
                 internal_ips: addresses_of_type(&addresses, "InternalIP"),
                 external_ips: addresses_of_type(&addresses, "ExternalIP"),
@@ -161,6 +162,8 @@ pub struct CachedNode {
     /// Whether the kubelet is stopping all Pods for a graceful node shutdown.
     pub is_shutting_down: bool,
     pub is_talos: bool,
+    /// See [`k3s_node_ip_interface`].
+    pub k3s_interface: Option<Box<str>>,
     /// The addresses that CNI plugins have chosen as the node IP.
     pub plugin_ips: Box<[(IdentityProgram, IpAddr)]>,
     pub internal_ips: Box<[IpAddr]>,
@@ -181,7 +184,8 @@ impl CachedNode {
     pub(crate) fn has_same_state(&self, other: &Self) -> bool {
         let flags = |node: &Self| (node.has_exclude_label, node.is_to_be_deleted, node.lacks_network);
         (flags(self), &self.uid, &self.plugin_ips) == (flags(other), &other.uid, &other.plugin_ips)
-            && (self.is_cordoned, self.is_talos) == (other.is_cordoned, other.is_talos)
+            && (self.is_cordoned, self.is_talos, &self.k3s_interface)
+                == (other.is_cordoned, other.is_talos, &other.k3s_interface)
             && (&self.internal_ips, &self.external_ips, &self.pod_networks)
                 == (&other.internal_ips, &other.external_ips, &other.pod_networks)
     }

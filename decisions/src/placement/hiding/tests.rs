@@ -1,5 +1,5 @@
 use HidingObstacle::{ArpIgnore, CalicoMethod, CalicoUnreadable, NoLink};
-use HidingReason::{AdoptedByFlannel, CalicoFirstFound, Configured, MicroK8s, Talos};
+use HidingReason::{AdoptedByFlannel, CalicoFirstFound, Configured, K3s, KubeSpan, MicroK8s, Talos, TalosControlPlane};
 
 use super::*;
 
@@ -29,7 +29,14 @@ fn node(words: &str) -> VipHiding {
     for word in words.split_whitespace() {
         match word {
             "true" | "false" => hiding.configured = Some(word == "true"),
-            "talos" => hiding.platform = Some(Platform::Talos { node_ip }),
+            "talos" | "control-plane" | "kubespan" => {
+                hiding.platform = Some(Platform::Talos {
+                    node_ip,
+                    is_control_plane: word == "control-plane",
+                    has_kubespan: word == "kubespan",
+                });
+            }
+            "k3s" => hiding.platform = Some(Platform::K3s { uplink: ETH0 }),
             "microk8s" => hiding.platform = Some(Platform::SingleMicroK8s),
             "adopted" => hiding.adoption = Some(AdoptedByFlannel),
             "first-found" => hiding.calico.is_first_found = true,
@@ -55,6 +62,10 @@ fn vip_is_hidden_only_with_a_reason_and_without_an_obstacle() {
         ("true talos adopted", all(Configured)),
         ("false talos adopted first-found", [None; 4]),
         ("talos", [Some(Talos), None, None, None]),
+        ("control-plane", all(TalosControlPlane)),
+        ("kubespan", all(KubeSpan)),
+        ("false control-plane", [None; 4]),
+        ("k3s", [Some(K3s), Some(K3s), None, None]),
         ("microk8s first-found", all(MicroK8s)),
         ("first-found", [None, None, Some(CalicoFirstFound), None]),
         ("talos first-found", [Some(Talos), None, Some(CalicoFirstFound), None]),
@@ -113,6 +124,7 @@ fn only_low_host_routes_on_talos_get_link_scope() {
         ("talos", "9.0.0.1", 32, true),
         ("talos true arp_ignore", "9.0.0.1", 32, true),
         ("talos", "11.0.0.1", 32, false),
+        ("control-plane", "11.0.0.1", 32, false),
         ("talos", "9.0.0.1", 24, false),
         ("talos", "2001:db8::1", 32, false),
         ("talos false", "9.0.0.1", 32, false),

@@ -14,12 +14,14 @@ use crds::{AddressRange, Announce};
 use decisions::Uptime;
 use decisions::placement::calico::{Ipv4Detection, is_unnumbered_candidate};
 use decisions::placement::config::NodeConfig;
-use decisions::placement::hiding::{HidingObstacle, HidingReason, MICROK8S_LABEL, Platform, VipHiding};
+use decisions::placement::hiding::{
+    HidingObstacle, HidingReason, KUBESPAN_INTERFACE, MICROK8S_LABEL, Platform, VipHiding, has_control_plane_label,
+};
 use decisions::placement::node_identity::IdentityProgram;
 use decisions::placement::node_network::NodeNetwork;
 use decisions::placement::plan;
 use ipnet::IpNet;
-use linux::kernel::KernelSnapshot;
+use linux::kernel::{KernelSnapshot, Link};
 
 use crate::agent::context::Context;
 use crate::agent::effect::Effect;
@@ -76,7 +78,7 @@ impl HidingGuard {
         let is_unnumbered = |index: &u32| uplinks.get(index).is_some_and(|it| is_unnumbered_candidate(kernel, it));
         let mut hiding = VipHiding {
             configured: config.hides_vips,
-            platform: detect_platform(ctx),
+            platform: detect_platform(ctx, kernel, &uplinks),
             adoption: self.adoption,
             calico: calico.clone(),
             unnumbered_links: assigned.filter(is_unnumbered).collect(),
@@ -172,13 +174,21 @@ pub(crate) fn recorded_adoption(kernel: &KernelSnapshot) -> Option<HidingReason>
     kernel.hidden_link()?.alias.parse().ok()
 }
 
-fn detect_platform(ctx: &Context) -> Option<Platform> {
+fn detect_platform(ctx: &Context, kernel: &KernelSnapshot, uplinks: &BTreeMap<u32, &Link>) -> Option<Platform> {
     let node = ctx.cluster.node(ctx.node_name())?;
     if node.is_talos {
         // Talos may already have replaced the InternalIP with a VIP, but the agent's host address is older.
         let ips = node.internal_ips.iter().copied().chain([ctx.settings.host]);
         let node_ip = ips.filter(IpAddr::is_ipv4).max()?;
-        return Some(Platform::Talos { node_ip });
+        return Some(Platform::Talos {
+            node_ip,
+            is_control_plane: has_control_plane_label(ctx.cluster.local_labels()),
+            has_kubespan: kernel.link_by_name(KUBESPAN_INTERFACE).is_some(),
+        });
+    }
+    if let Some(name) = node.k3s_interface.as_deref() {
+        let uplink = uplinks.values().find(|link| link.name == name)?;
+        return Some(Platform::K3s { uplink: uplink.index });
     }
 
     let is_single = ctx.cluster.nodes().nth(1).is_none();
