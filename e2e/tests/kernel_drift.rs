@@ -116,18 +116,44 @@ async fn wait_for_lifetime(lab: &Lab, device: &str, expires: bool) -> Result<()>
     .await
 }
 
+/// The `ip` command that marks the default route as a DHCP client's.
+fn dhcp_route(options: &str) -> String {
+    format!("route replace $(ip route show default | cut -d' ' -f1-5) proto dhcp {options}")
+}
+
 /// With `KeepConfiguration`, systemd-networkd takes an address that expires for its lease.
 #[test]
 fn vip_does_not_expire_beside_a_permanent_lease() -> Result<()> {
     with_services(async |lab, _| {
         wait_for_lifetime(lab, "eth0", true).await?;
 
-        let from_dhcp = "route replace $(ip route show default | cut -d' ' -f1-5) proto dhcp";
-        run_ip_commands(lab, "w11", &[from_dhcp]).await?;
+        run_ip_commands(lab, "w11", &[&dhcp_route("src 10.31.188.11")]).await?;
         wait_for_lifetime(lab, "eth0", false).await?;
 
         let leased = "address change 10.31.188.11/16 dev eth0 valid_lft 3600 preferred_lft 3600";
         run_ip_commands(lab, "w11", &[leased]).await?;
+        wait_for_lifetime(lab, "eth0", true).await
+    })
+}
+
+#[test]
+fn vip_expires_beside_an_infinite_lease_of_other_dhcp_clients() -> Result<()> {
+    with_services(async |lab, _| {
+        let networkd = dhcp_route("src 10.31.188.11");
+        run_ip_commands(lab, "w11", &[&networkd]).await?;
+        wait_for_lifetime(lab, "eth0", false).await?;
+
+        // The route of wicked has no preferred source.
+        run_ip_commands(lab, "w11", &[&dhcp_route("")]).await?;
+        wait_for_lifetime(lab, "eth0", true).await?;
+
+        run_ip_commands(lab, "w11", &[&networkd]).await?;
+        wait_for_lifetime(lab, "eth0", false).await?;
+
+        // dhcpcd and NetworkManager set noprefixroute, which Linux can't add to an existing IPv4 address.
+        let dhcpcd = dhcp_route("src 10.31.188.99");
+        let leased = "address add 10.31.188.99/16 dev eth0 noprefixroute";
+        run_ip_commands(lab, "w11", &[leased, &dhcpcd]).await?;
         wait_for_lifetime(lab, "eth0", true).await
     })
 }

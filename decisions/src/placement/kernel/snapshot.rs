@@ -8,7 +8,7 @@
 //! it sets when adding them: [`ADDRESS_PROTOCOL`] or, on older kernels, [`ADDRESS_METRIC`].
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use crds::Family;
 use crds::lbnodeagent::HIDDEN_INTERFACE;
@@ -201,8 +201,8 @@ pub struct DefaultRoute {
 pub enum RouteOrigin {
     /// `RTPROT_RA`.
     RouterAdvertisement,
-    /// `RTPROT_DHCP`.
-    Dhcp,
+    /// `RTPROT_DHCP` on an IPv4 route that names the leased address as its preferred source.
+    Dhcp(Ipv4Addr),
     Other,
 }
 
@@ -378,15 +378,18 @@ impl KernelSnapshot {
         IpNet::new(address.ip, address.prefix_len).ok()
     }
 
-    /// Whether a link's IPv4 default route comes from DHCP, although none of its own IPv4 addresses expires. This is how
-    /// systemd-networkd's `KeepConfiguration` looks.
+    /// Whether systemd-networkd has given a link a DHCP address that never expires, as it does with `KeepConfiguration`
+    /// and for an infinite lease.
+    ///
+    /// Other DHCP clients are told apart by how they configure the link. dhcpcd and NetworkManager set `noprefixroute`
+    /// on the address, wicked's routes have no preferred source by default, and Talos's routes aren't marked as DHCP.
     pub(in crate::placement) fn has_permanent_lease(&self, link: u32) -> bool {
+        let is_permanent_lease = |leased: Ipv4Addr| {
+            self.addresses_on(link)
+                .any(|address| address.ip == leased && address.expires_in.is_none() && !address.has_no_prefix_route)
+        };
         let mut routes = self.default_routes.iter().filter(|route| route.link == link);
-        let mut own = self
-            .addresses_on(link)
-            .filter(|address| address.ip.is_ipv4() && address.makes_subnet_usable());
-        routes.any(|route| route.family == Family::V4 && route.origin == RouteOrigin::Dhcp)
-            && own.all(|address| address.expires_in.is_none())
+        routes.any(|route| matches!(route.origin, RouteOrigin::Dhcp(leased) if is_permanent_lease(leased)))
     }
 
     /// Whether a link is a bridge or bond member, whose addresses belong on the bridge or bond instead. A VRF member

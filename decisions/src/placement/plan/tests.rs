@@ -1295,21 +1295,37 @@ fn ipv6_vip_has_the_subnets_prefix_length_only_for_its_route() {
 
 #[test]
 fn ipv4_vip_has_no_default_lifetime_beside_a_permanent_lease() {
-    use RouteOrigin::{Dhcp, Other};
-
+    let dhcp = RouteOrigin::Dhcp([10, 31, 188, 11].into());
     let (ipv4, ipv6, unset) = ("10.31.188.64", "fd00::64", json!({}));
     for (name, origin, lease, options, vip, expected) in [
-        ("KeepConfiguration", Dhcp, None, &unset, ipv4, None),
-        ("an ordinary lease", Dhcp, Some(3600), &unset, ipv4, Some(1200)),
-        ("a static IP", Other, None, &unset, ipv4, Some(1200)),
-        ("IPv6", Dhcp, None, &unset, ipv6, Some(1200)),
-        ("configured", Dhcp, None, &json!({"validLifetime": 90}), ipv4, Some(90)),
+        ("KeepConfiguration", dhcp, None, &unset, ipv4, None),
+        ("an ordinary lease", dhcp, Some(3600), &unset, ipv4, Some(1200)),
+        ("a static IP", RouteOrigin::Other, None, &unset, ipv4, Some(1200)),
+        ("IPv6", dhcp, None, &unset, ipv6, Some(1200)),
+        ("configured", dhcp, None, &json!({"validLifetime": 90}), ipv4, Some(90)),
     ] {
         let mut kernel = kernel_snapshot();
         kernel.default_routes[0].origin = origin;
         kernel.addresses[0].expires_in = lease;
         let address = address_on_eth0(kernel, options, vip).to_kernel_address();
         assert_eq!(address.expires_in, expected, "{name}");
+    }
+}
+
+#[test]
+fn only_the_leased_address_tells_dhcp_clients_apart() {
+    // The link's other address has the opposite flag.
+    for (client, has_no_prefix_route, expected) in [("dhcpcd", true, Some(1200)), ("systemd-networkd", false, None)] {
+        let mut kernel = kernel_snapshot();
+        kernel.default_routes[0].origin = RouteOrigin::Dhcp([10, 31, 188, 11].into());
+        kernel.addresses[0].has_no_prefix_route = has_no_prefix_route;
+        kernel.addresses.push(KernelAddress {
+            has_no_prefix_route: !has_no_prefix_route,
+            ..KernelAddress::new(2, [10, 31, 188, 99].into(), 16)
+        });
+
+        let address = address_on_eth0(kernel, &json!({}), "10.31.188.64").to_kernel_address();
+        assert_eq!(address.expires_in, expected, "{client}");
     }
 }
 

@@ -137,9 +137,11 @@ pub fn routes(message: &RouteMessage) -> Vec<DefaultRoute> {
     };
 
     let mut metric = 0;
+    let mut source = None;
     let mut links = Vec::new();
     for attribute in &message.attributes {
         match attribute {
+            RouteAttribute::PrefSource(RouteAddress::Inet(ip)) => source = Some(*ip),
             RouteAttribute::Priority(priority) => metric = *priority,
             RouteAttribute::Oif(index) => links.push((*index, gateway(&message.attributes))),
             RouteAttribute::MultiPath(hops) => {
@@ -151,7 +153,7 @@ pub fn routes(message: &RouteMessage) -> Vec<DefaultRoute> {
 
     let origin = match header.protocol {
         RouteProtocol::Ra => RouteOrigin::RouterAdvertisement,
-        RouteProtocol::Dhcp => RouteOrigin::Dhcp,
+        RouteProtocol::Dhcp => source.map_or(RouteOrigin::Other, RouteOrigin::Dhcp),
         _ => RouteOrigin::Other,
     };
     let to_route = |(link, gateway)| DefaultRoute {

@@ -26,7 +26,7 @@ fn hidden_vip_keeps_its_uplink_and_its_lifetime() {
     };
     // On this uplink, a VIP would get no lifetime.
     let mut cluster = hiding_cluster();
-    cluster.network.kernel.default_routes[0].origin = RouteOrigin::Dhcp;
+    cluster.network.kernel.default_routes[0].origin = RouteOrigin::Dhcp([10, 31, 188, 11].into());
     let Placement::Local(hidden) = cluster.place("v1", VIP) else {
         panic!("{VIP} isn't local");
     };
