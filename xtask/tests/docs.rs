@@ -1,4 +1,5 @@
-//! The documentation agrees with the repository: links, pages, pictures, paths, events, versions and dependencies.
+//! The documentation stays short, and agrees with the repository: links, pages, pictures, paths, events, versions and
+//! dependencies.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
@@ -101,6 +102,28 @@ fn summary_lists_every_page() {
         .collect();
 
     assert_eq!(listed, existing, "docs/SUMMARY.md lists the pages of docs/");
+}
+
+/// Look-up tables and the design pages don't count, so that a new field or finding code never shortens a guide.
+#[test]
+fn pages_for_users_stay_within_the_word_limit() {
+    const MAX_WORDS: usize = 44_000;
+    const LOOKUP_TABLES: [&str; 4] = ["codes.md", "events.md", "metrics.md", "reference.md"];
+    const DESIGN_PAGES: [&str; 3] = ["architecture.md", "design.md", "dsr-protocol.md"];
+
+    let docs = repo_root().join("docs");
+    let mut words = 0;
+    for page in markdown_files().iter().filter(|page| page.starts_with(&docs)) {
+        let name = page.file_name().unwrap().to_str().unwrap();
+        if !LOOKUP_TABLES.contains(&name) && !DESIGN_PAGES.contains(&name) {
+            words += fs::read_to_string(page).unwrap().split_whitespace().count();
+        }
+    }
+
+    assert!(
+        words <= MAX_WORDS,
+        "the pages for users have {words} words, and the limit is {MAX_WORDS}: leave out a topic"
+    );
 }
 
 #[test]
