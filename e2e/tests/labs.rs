@@ -81,3 +81,4 @@ mod vlan;
 mod vm;
 mod walkthrough;
 mod windows;
+mod yielding;

@@ -47,6 +47,7 @@ use dataplane::return_routing::ReturnRouting;
 use dataplane::table_change::TableChange;
 use dataplane::table_writer::WriteOutcome;
 use dataplane::traffic::Visibility;
+use dataplane::yielding::YieldPlanner;
 use decisions::Uptime;
 use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::calico::CalicoDaemonSet;
@@ -170,6 +171,8 @@ pub struct Agent {
     bypass: PodBypassController,
     /// Routes replies from a VIP through the interface and gateway that its ServiceGroup specifies.
     return_routing: ReturnRoutingController,
+    /// Lets peers take over this node's local VIPs if this agent is killed.
+    yielding: YieldPlanner,
     /// Emits events, and rate-limits updates to the LBNode.
     reporter: NodeReporter,
 }
@@ -199,6 +202,7 @@ impl Agent {
             port_filter: PortFilterController::default(),
             bypass: PodBypassController::default(),
             return_routing: ReturnRoutingController::default(),
+            yielding: YieldPlanner::default(),
             reporter: NodeReporter::default(),
         }
     }
@@ -242,6 +246,9 @@ impl Agent {
                     && self.dsr.finish_check(ctx, self.takeover_delay.state(), check, effects)
                 {
                     self.health.request_firewall_probes();
+                }
+                if let JobResult::Exit(probe, true) = &result {
+                    self.peers.record_exit(probe);
                 }
                 if self.jobs.handle_result(ctx, result) {
                     effects.requeue_all(uptime);
@@ -333,6 +340,10 @@ impl Agent {
         self.ctx.cluster.forget_moved_pods(self.effects.batched_vips());
         self.renew_vips(host).await;
 
+        if is_full_sync {
+            self.jobs.set_exit_probes(self.peers.exit_probes(&self.ctx));
+        }
+        self.sync_table(host, OwnedTable::Yield).await;
         self.update_dataplane(host, is_full_sync).await;
         self.sync_table(host, OwnedTable::Ports).await;
         let was_refused = self.ctx.tables.error(OwnedTable::ReturnRouting).is_some();
@@ -705,6 +716,7 @@ impl Agent {
         self.reporter
             .emit_vip_events(ctx, vips, &self.port_filter, &decision, effects);
         self.reporter.record_takeovers(ctx, &decision, started_at);
+        tables::yield_inputs::apply_plan(&mut self.yielding, ctx, last_sync, &decision);
         guards::calico_guard::review_refusals(ctx, &decision, effects);
         vips.commit_decision(ctx, decision);
         if !vips.families_in_use(ctx).is_subset(&last_sync.nodes.probed_families) {
@@ -745,9 +757,12 @@ impl Agent {
         self.sync_table(host, OwnedTable::Tunnel).await;
         self.dsr.schedule_removals(&self.ctx, &mut self.effects);
         self.dsr.report_status(&self.ctx, &mut self.effects);
-        let add_dsr = |meta| self.dsr.complete_meta(&self.ctx, meta);
+        let add_tables = |meta| NodeMeta {
+            yields_vips: self.ctx.tables.has_table(OwnedTable::Yield),
+            ..self.dsr.complete_meta(&self.ctx, meta)
+        };
         let flags = self.participation.election_flags();
-        self.participation.amend_meta(add_dsr, &mut self.effects);
+        self.participation.amend_meta(add_tables, &mut self.effects);
         if self.participation.election_flags() != flags {
             self.reporter.request_status_update(self.ctx.now.uptime);
         }
@@ -808,6 +823,7 @@ impl Agent {
         self.dsr.clear();
         self.health = HealthController::default();
         self.port_filter.clear();
+        self.yielding.clear();
         tables::traffic_inputs::send_visibility(&self.ctx, Visibility::Deselected, &mut self.effects);
         self.return_routing
             .set_routing(&mut self.ctx.tables, ReturnRouting::default());
@@ -947,6 +963,7 @@ impl Agent {
             }
             OwnedTable::Tunnel => self.dsr.next_tunnel_change(mode).map(TableChange::Tunnel),
             OwnedTable::Ports => self.port_filter.next_change(mode).map(TableChange::Ports),
+            OwnedTable::Yield => self.yielding.next_change(mode).map(TableChange::Yield),
             OwnedTable::Bypass => self.bypass.next_change(mode).map(TableChange::Bypass),
             OwnedTable::ReturnRouting => {
                 let routing = self.return_routing.next_change(mode)?;

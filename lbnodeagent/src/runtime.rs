@@ -21,6 +21,8 @@ use dataplane::return_routing::{arp_check, gateway_check};
 use dataplane::table_change::{TableChange, read_fingerprint};
 use dataplane::table_writer::WriteOutcome;
 use dataplane::traffic::{TrafficMetrics, TrafficThread};
+use dataplane::yielding::YieldChange;
+use dataplane::yielding::nft::YieldLease;
 use dataplane::{dsr, host_ports, kube_proxy};
 use decisions::Uptime;
 use decisions::placement::api_cache::{self, WatchEvent};
@@ -140,12 +142,14 @@ async fn run_event_loop(
         announced_vips: watch::Sender::default(),
         status_write: None,
         port_filter: PortFilterWriter::new(metrics.port_filter_drops.clone()),
+        yield_lease: YieldLease::default(),
         traffic: TrafficThread::start(&settings.node, settings.count_traffic, &traffic),
     };
 
     host.spawn_input_sources();
     tokio::spawn(host_ports::keep_services_first());
     tokio::spawn(host.port_filter.clone().keep_lease(host.announcer.clone()));
+    tokio::spawn(host.yield_lease.clone().keep(host.announcer.clone()));
     let mut join_loop = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
 
     let gossip_metrics = metrics.gossip.clone();
@@ -292,6 +296,7 @@ struct LinuxHost<'a> {
     /// The task that is performing the latest LBNode write.
     status_write: Option<JoinHandle<()>>,
     port_filter: PortFilterWriter,
+    yield_lease: YieldLease,
     traffic: TrafficThread,
 }
 
@@ -344,7 +349,16 @@ impl HostOperations for LinuxHost<'_> {
     }
 
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome {
-        write_table(change, self.port_filter.clone()).await
+        let keeps_table = match &change {
+            TableChange::Yield(change) => Some(*change != YieldChange::Remove),
+            _ => None,
+        };
+        let outcome = write_table(change, self.port_filter.clone()).await;
+        if let Some(keeps_table) = keeps_table {
+            self.yield_lease
+                .set_active(keeps_table && matches!(outcome, WriteOutcome::Written(_)));
+        }
+        outcome
     }
 
     async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AddressChangeResult> {
@@ -592,6 +606,10 @@ async fn run_job(
             JobResult::LbNode(write_status(client, namespace, node, node_uid.as_deref(), &status, key).await)
         }
         Job::ProbeSuspect(name, suspect) => JobResult::Suspect(name, suspect, probe_host(suspect.address).await),
+        Job::ProbeExit(probe) => {
+            let has_exited = probe.run().await;
+            JobResult::Exit(probe, has_exited)
+        }
         Job::WriteTable(change) => JobResult::TableWritten(change.table(), write_table(change, port_filter).await),
         Job::CheckTables(mut tables, probes) => {
             let forwarding = OptionFuture::from(probes.map(|probes| check_dsr(announcer, probes))).await;

@@ -4,7 +4,7 @@
 //! and which packets are lost, late or reordered. Each node runs the real agent and the real failure detector.
 //! Everything around them is a model:
 //!
-//! - The kernel holds addresses.
+//! - The kernel holds addresses, and yields them without an agent.
 //! - Gossip reports a dead or paused agent after 0.5 to 1 s, a return somewhat later, and metadata within 0.2 s. Like
 //!   the real one, it is wrong for a while after a partition heals.
 //! - The API has one Service with local VIPs, which records the owners, and optionally one with a routed VIP. Watches
@@ -55,4 +55,5 @@ mod simulation {
     mod service_changes;
     mod split_brain;
     mod upgrades;
+    mod yielding;
 }

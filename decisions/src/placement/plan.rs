@@ -13,6 +13,7 @@
 mod candidate;
 mod decision;
 mod dsr_mode;
+mod early_takeover;
 mod group_index;
 mod group_links;
 mod interfaces;

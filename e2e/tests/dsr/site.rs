@@ -146,7 +146,7 @@ impl DsrFixture<'_> {
     }
 
     /// Opens UDP sessions.
-    pub(super) fn open_udp_sockets(&self, server: SocketAddr) -> Result<Vec<UdpSocket>> {
+    pub(crate) fn open_udp_sockets(&self, server: SocketAddr) -> Result<Vec<UdpSocket>> {
         let open = || -> Result<UdpSocket> {
             let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
             socket.connect(server)?;
@@ -175,7 +175,7 @@ fn query_pod(socket: &UdpSocket) -> Result<String> {
 }
 
 /// The Pod that replies to each UDP session. No datagram is repeated.
-pub(super) fn answering_pods(sockets: &[UdpSocket]) -> Result<Vec<String>> {
+pub(crate) fn answering_pods(sockets: &[UdpSocket]) -> Result<Vec<String>> {
     tokio::task::block_in_place(|| sockets.iter().map(query_pod).collect())
 }
 

@@ -1,6 +1,6 @@
 //! The data plane: the nftables rules and routes that handle Service traffic. These are direct server return ([`dsr`]),
-//! the [`port_filter`], [`return_routing`], the [`pod_bypass`] and the [`traffic`] counters. It also checks the state of
-//! [`kube_proxy`].
+//! the [`port_filter`], [`return_routing`], the [`pod_bypass`], the [`traffic`] counters and [`yielding`]. It also
+//! checks the state of [`kube_proxy`].
 //!
 //! Of the agent's crates, it uses `linux` and `liveness`. The agent gives it the Services and the nodes, and decides when
 //! a table is written.
@@ -25,6 +25,7 @@ pub mod dsr;
 mod endpoint_lookup;
 pub mod host_ports;
 pub mod kube_proxy;
+pub mod lease;
 pub mod owned_table;
 pub mod pod_bypass;
 pub mod port_filter;
@@ -32,6 +33,7 @@ pub mod return_routing;
 pub mod table_change;
 pub mod table_writer;
 pub mod traffic;
+pub mod yielding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

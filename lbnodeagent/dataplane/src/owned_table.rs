@@ -29,6 +29,10 @@ pub enum OwnedTable {
     /// Guards the tunnel between racks. The tunnel's links are treated as part of this table.
     #[strum(serialize = "purelb-tunnel")]
     Tunnel,
+    /// Stops the answers for VIPs that peers take over while this node has no agent. The `arp` table of this name is
+    /// treated as part of it.
+    #[strum(serialize = "purelb-yield")]
+    Yield,
 }
 
 /// An inexpensive summary of a table's state in the kernel. It changes if another program deletes or flushes the table,
@@ -59,7 +63,7 @@ impl OwnedTable {
     /// Their periodic renewal only undoes other programs' edits.
     pub const fn element_timeout(self) -> Duration {
         match self {
-            Self::Dsr | Self::Ports | Self::ReturnRouting | Self::Tunnel => Duration::from_mins(15),
+            Self::Dsr | Self::Ports | Self::ReturnRouting | Self::Tunnel | Self::Yield => Duration::from_mins(15),
             Self::Bypass => Duration::from_mins(1),
         }
     }
@@ -69,6 +73,7 @@ impl OwnedTable {
         match self {
             Self::Dsr | Self::Ports | Self::ReturnRouting | Self::Tunnel => "prerouting",
             Self::Bypass => "forward",
+            Self::Yield => "input",
         }
     }
 

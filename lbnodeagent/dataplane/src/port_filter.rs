@@ -9,7 +9,7 @@
 //!
 //! kube-proxy denies a connection by leaving it untranslated and dropping it later, so a [host port](crate::host_ports)
 //! can take it in between. On a node with host ports, the filter therefore also enforces `loadBalancerSourceRanges`,
-//! and refuses connections to ports without endpoints while its [`lease`] is valid.
+//! and refuses connections to ports without endpoints while its [`nft::LEASE`] is valid.
 //!
 //! Every node filters all VIPs, including those that other nodes own, so that a failover doesn't have to wait for a
 //! table update.
@@ -18,7 +18,6 @@ pub mod client_links;
 pub mod drop_counter;
 pub mod external_ips;
 mod flush_guard;
-pub mod lease;
 pub mod nft;
 pub(crate) mod port_blocks;
 pub mod range_lists;

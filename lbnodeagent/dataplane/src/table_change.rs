@@ -15,7 +15,8 @@ use crate::port_filter::FilterChange;
 use crate::port_filter::writer::PortFilterWriter;
 use crate::return_routing::{ReturnRouting, RoutingSettings};
 use crate::table_writer::WriteOutcome;
-use crate::{dsr, return_routing};
+use crate::yielding::YieldChange;
+use crate::{dsr, return_routing, yielding};
 
 #[derive(Debug)]
 pub enum TableChange {
@@ -24,6 +25,7 @@ pub enum TableChange {
     Bypass(BypassTableUpdate),
     ReturnRouting(ReturnRouting, RoutingSettings),
     Tunnel(TunnelChange),
+    Yield(YieldChange),
     /// The agent is stopping, so kube-proxy must choose the Pods from now on. The DSR rules trust the agent's Pod lists
     /// only while its lease is valid.
     RevokeLease,
@@ -38,6 +40,7 @@ impl TableChange {
             Self::Ports(_) => OwnedTable::Ports,
             Self::Tunnel(_) => OwnedTable::Tunnel,
             Self::Bypass(_) => OwnedTable::Bypass,
+            Self::Yield(_) => OwnedTable::Yield,
             Self::ReturnRouting(..) => OwnedTable::ReturnRouting,
         }
     }
@@ -66,6 +69,15 @@ impl TableChange {
                 return change.apply().map_or_else(WriteOutcome::Refused, removed);
             }
             Self::Tunnel(change) => change.apply(),
+            // A kernel that refuses the removal has no such table either.
+            Self::Yield(YieldChange::Remove) => {
+                let _ = yielding::nft::apply(&YieldChange::Remove);
+                return WriteOutcome::Written(Some(TableFingerprint::default()));
+            }
+            Self::Yield(change) => {
+                let is_replaced = matches!(change, YieldChange::Replace(_));
+                yielding::nft::apply(&change).map(|()| is_replaced.then(|| [Family::V4, Family::V6].into()))
+            }
             Self::RevokeLease => dsr::nft::revoke_lease().map(|()| None),
             Self::Uninstall => dsr::nft::ignore_new_flows()
                 .and(OwnedTable::Bypass.delete())
@@ -80,7 +92,7 @@ impl TableChange {
 
 /// Reads a table's fingerprint. For the `ReturnRouting` table, the number of reply routes, routing rules and sysctls is
 /// added to the rule count, so that the fingerprint also changes if any of them is lost. The `Tunnel` table
-/// includes its links in the same way.
+/// includes its links in the same way, and the `Yield` table its `arp` table and its yielded VIPs.
 pub fn read_fingerprint(table: OwnedTable) -> io::Result<TableFingerprint> {
     let mut fingerprint = table.read_fingerprint()?;
     if table == OwnedTable::ReturnRouting {
@@ -90,6 +102,9 @@ pub fn read_fingerprint(table: OwnedTable) -> io::Result<TableFingerprint> {
     }
     if let (OwnedTable::Tunnel, Some((.., rules))) = (table, fingerprint.0.first_mut()) {
         *rules += dsr::tunnel::link::read_digest()?;
+    }
+    if let (OwnedTable::Yield, Some((.., rules))) = (table, fingerprint.0.first_mut()) {
+        *rules += yielding::nft::count_entries()?;
     }
     Ok(fingerprint)
 }
@@ -105,13 +120,16 @@ fn verify(table: OwnedTable, families: &BTreeSet<Family>) -> io::Result<TableFin
 /// Handles a failed write. The `Ports` and `Bypass` tables are deleted, because an outdated port filter would block new
 /// Service ports, and an outdated bypass would avoid Pods that have recovered. The `Dsr` and `ReturnRouting` tables are
 /// kept, because open connections depend on them. The tunnel is removed, because its port must not stay open
-/// without its guard.
+/// without its guard. The `Yield` table is deleted, because nothing would renew its lease.
 fn clean_up(table: OwnedTable, error: io::Error) -> WriteOutcome {
     if matches!(table, OwnedTable::Ports | OwnedTable::Bypass) {
         let _ = table.delete();
     }
     if table == OwnedTable::Tunnel {
         let _ = TunnelChange::default().apply();
+    }
+    if table == OwnedTable::Yield {
+        let _ = yielding::nft::apply(&YieldChange::Remove);
     }
     WriteOutcome::Refused(error)
 }

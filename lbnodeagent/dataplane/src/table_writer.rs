@@ -132,7 +132,11 @@ impl TableWriter {
     pub fn record_mismatch(&mut self, table: OwnedTable, expected: &TableFingerprint) {
         let state = self.0.entry(table).or_default();
         if state.running_write.is_none() && state.fingerprint.take_if(|current| current == expected).is_some() {
-            tracing::warn!("another program has changed the table {table}: writing it again");
+            if table == OwnedTable::Yield {
+                tracing::info!("the table {table} has changed, or has yielded VIPs: writing it again");
+            } else {
+                tracing::warn!("another program has changed the table {table}: writing it again");
+            }
             state.was_lost = true;
         }
     }

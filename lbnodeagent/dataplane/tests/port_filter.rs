@@ -16,8 +16,7 @@ use std::time::Duration;
 use common::{NeighborHost, addr, create_veth_pair, find_link, in_namespace, ip, run_nft};
 use dataplane::owned_table::OwnedTable;
 use dataplane::port_filter::drop_counter::DropCounter;
-use dataplane::port_filter::lease::LEASE_TIMEOUT;
-use dataplane::port_filter::nft::apply;
+use dataplane::port_filter::nft::{LEASE, apply};
 use dataplane::port_filter::writer::PortFilterWriter;
 use dataplane::port_filter::{
     FilterChange, FilterElements, PortFilterPlanner, PortRestriction, RangeCheck, TrafficSources, VipElement, VipFilter,
@@ -482,7 +481,7 @@ fn port_without_endpoints_is_refused_only_while_its_writer_runs() {
         let socket = Arc::new(NeighborAnnouncer::open().unwrap());
         let run_past_timeout = async |writer: &PortFilterWriter| {
             let renewals = writer.clone().keep_lease(socket.clone());
-            tokio::time::timeout(LEASE_TIMEOUT + Duration::from_millis(200), renewals)
+            tokio::time::timeout(LEASE.timeout + Duration::from_millis(200), renewals)
                 .await
                 .unwrap_err();
         };

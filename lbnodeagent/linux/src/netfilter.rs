@@ -40,6 +40,16 @@ thread_local! {
     static REQUEST_SOCKET: Cell<Option<(Socket, Vec<u8>)>> = const { Cell::new(None) };
 }
 
+/// The family of a netfilter table or request: an IP family, or ARP.
+#[derive(Clone, Copy, Debug)]
+pub struct NftFamily(u8);
+
+impl From<Family> for NftFamily {
+    fn from(family: Family) -> Self {
+        Self(nfproto(family))
+    }
+}
+
 /// An encoded netlink attribute: `struct nlattr` and its value, padded to a multiple of four bytes.
 #[derive(Clone, Debug)]
 pub struct NetlinkAttr(Vec<u8>);
@@ -161,8 +171,8 @@ impl NftBatch {
 
     /// Adds a message without `NLM_F_ACK`, because the acknowledgements for thousands of messages wouldn't fit in the
     /// socket's receive buffer.
-    fn add(&mut self, message: u16, flags: u16, family: Family, attrs: &[NetlinkAttr]) {
-        self.push(NFNL_SUBSYS_NFTABLES << 8 | message, flags, nfproto(family), 0, attrs);
+    fn add(&mut self, message: u16, flags: u16, family: NftFamily, attrs: &[NetlinkAttr]) {
+        self.push(NFNL_SUBSYS_NFTABLES << 8 | message, flags, family.0, 0, attrs);
     }
 
     fn push(&mut self, kind: u16, flags: u16, family: u8, res_id: u16, attrs: &[NetlinkAttr]) {
@@ -271,7 +281,7 @@ type MessageType = (u16, u16);
 pub fn exchange(
     kind: MessageType,
     flags: u16,
-    family: Family,
+    family: impl Into<NftFamily>,
     attrs: &[NetlinkAttr],
     mut on_entry: impl FnMut(&[u8]),
 ) -> io::Result<()> {
@@ -279,7 +289,7 @@ pub fn exchange(
         Some(reused) => reused,
         None => (connect_netlink(NETLINK_NETFILTER)?, vec![0; RECEIVE_BUFFER_BYTES]),
     };
-    let request = encode_request(kind.0 << 8 | kind.1, flags, 1, nfproto(family), 0, attrs);
+    let request = encode_request(kind.0 << 8 | kind.1, flags, 1, family.into().0, 0, attrs);
     socket.send(&request, 0)?;
 
     let result = 'replies: loop {
@@ -297,7 +307,7 @@ pub fn exchange(
 }
 
 /// Requests a single entry, and returns its attributes.
-fn read_entry(kind: MessageType, family: Family, attrs: &[NetlinkAttr]) -> io::Result<Vec<u8>> {
+fn read_entry(kind: MessageType, family: impl Into<NftFamily>, attrs: &[NetlinkAttr]) -> io::Result<Vec<u8>> {
     let mut found = None;
     exchange(kind, NLM_F_ACK, family, attrs, |entry| found = Some(entry.to_vec()))?;
     found.ok_or_else(|| io::ErrorKind::InvalidData.into())

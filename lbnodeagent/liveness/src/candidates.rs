@@ -15,6 +15,7 @@ use decisions::Uptime;
 use decisions::placement::neighbor::Mac;
 use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
 
+use crate::agent_exit::ExitProbe;
 use crate::detector::{PeerState, PeerStates, has_peer_state};
 use crate::gossip::{LiveMembers, NodeMeta};
 use crate::timers::{AGENT_REPLACEMENT_GRACE, AGENT_RESTART_GRACE, DEPARTED_RETENTION, FIRST_PROBE_GRACE};
@@ -32,6 +33,8 @@ struct MemberRecord {
     gossip_address: IpAddr,
     /// When the node left the gossip. `None` while it is a member.
     departed_at: Option<Uptime>,
+    /// Whether an exit probe has shown that the agent that published `meta` is gone.
+    has_exited: bool,
 }
 
 impl MemberRecord {
@@ -44,6 +47,11 @@ impl MemberRecord {
         } else {
             &before - &after
         }
+    }
+
+    /// An agent that stops in order removes its yield table.
+    const fn yields_vips(&self) -> bool {
+        self.meta.yields_vips && !self.meta.keeps_addresses
     }
 
     /// How long the node may keep its VIPs while its agent isn't running.
@@ -89,6 +97,7 @@ impl MemberHistory {
                 meta,
                 gossip_address: member.addr.ip(),
                 departed_at: None,
+                has_exited: false,
             };
             self.members.insert(name.clone(), record);
         }
@@ -118,6 +127,9 @@ impl MemberHistory {
                 is_withdrawn: record.meta.is_leaving || record.meta.is_drained,
                 lacks_metadata: record.meta.generation == 0,
                 health: record.meta.health.clone(),
+                has_exited: record.has_exited,
+                yields_vips: record.yields_vips(),
+                anycast_subnets: record.meta.anycast_subnets.clone(),
                 is_restarting: record.departed_at.is_some() && live_members.contains_key(name),
                 state: record.departed_at.map_or(MemberState::Member, |at| {
                     MemberState::Departed(match now.saturating_duration_since(at) {
@@ -131,6 +143,27 @@ impl MemberHistory {
             (name.clone(), candidate)
         });
         candidates.collect()
+    }
+
+    /// Returns the probe for a node whose VIPs could move early if its agent has exited.
+    pub fn exit_probe(&self, now: Uptime, name: &str) -> Option<ExitProbe> {
+        let record = self.members.get(name).filter(|record| !record.has_exited)?;
+        let meta = &record.meta;
+        let has_table = record.yields_vips();
+        let is_in_grace = now < record.departed_at? + record.restart_grace();
+        (is_in_grace && (has_table || !meta.anycast_subnets.is_empty())).then(|| ExitProbe {
+            node: name.to_owned(),
+            generation: meta.generation,
+            address: record.gossip_address,
+            has_table,
+        })
+    }
+
+    /// Records that a probe has found no agent, unless the node has rejoined meanwhile.
+    pub fn record_exit(&mut self, probe: &ExitProbe) {
+        if let Some(record) = self.members.get_mut(&probe.node) {
+            record.has_exited |= record.departed_at.is_some() && record.meta.generation == probe.generation;
+        }
     }
 
     /// Returns the name of a peer that has health ranking disabled. A departed peer counts only if its agent still

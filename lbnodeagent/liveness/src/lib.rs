@@ -2,6 +2,7 @@
 //!
 //! Of the agent's crates, it uses only `linux`. It reports facts about nodes, and leaves it to the agent to move VIPs.
 
+pub mod agent_exit;
 pub mod allowlist;
 pub mod blocked_probe_port;
 pub mod candidates;

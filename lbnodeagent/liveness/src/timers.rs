@@ -24,6 +24,9 @@ pub(crate) const FIRST_PROBE_GRACE: Duration = Duration::from_secs(1);
 /// How long a node keeps its VIPs if its agent is gone but its kernel still replies. A killed agent normally restarts
 /// within seconds.
 pub(crate) const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
+/// After an agent has stopped running for this long, its kernel yields the VIPs that peers announce, and lets peers find
+/// out whether the agent has exited.
+pub const YIELD_LEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Replaces `AGENT_RESTART_GRACE` if the agent deliberately left its VIPs for the next agent. Those VIPs expire in the
 /// kernel slightly earlier, which the probes detect.
 pub(crate) const AGENT_REPLACEMENT_GRACE: Duration = Duration::from_secs(RETAINED_ADDRESS_SECONDS as u64 + 10);
@@ -116,6 +119,7 @@ mod tests {
             (KERNEL_ANSWER_TTL, AGENT_RESTART_GRACE, "a node that dies without its agent is never probed"),
             (FIRST_PROBE_GRACE, AGENT_RESTART_GRACE, "a killed agent gets no time to restart"),
             (MEMBER_WAIT_TIMEOUT + JOIN_DELAY, AGENT_RESTART_GRACE, "a restarted agent loses its VIPs while it joins"),
+            (YIELD_LEASE_TIMEOUT, AGENT_RESTART_GRACE, "a peer takes a VIP that its owner does not yield yet"),
             (AGENT_RESTART_GRACE, DEPARTED_RETENTION, "a node is forgotten as soon as it loses its VIPs"),
             (retained_lifetime, AGENT_REPLACEMENT_GRACE, "a peer takes a VIP that a node without an agent still has"),
             (link_check, HANDOVER_DELAY, "a link check delays a planned move until the VIP is gone"),

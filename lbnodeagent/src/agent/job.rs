@@ -17,6 +17,7 @@ use dataplane::return_routing::arp_check::{LinkSysctls, UnnumberedSubnet};
 use dataplane::table_change::TableChange;
 use dataplane::table_writer::WriteOutcome;
 use decisions::placement::reconcile_scope::LinkAddress;
+use liveness::agent_exit::ExitProbe;
 use liveness::dead_nodes::SuspectNode;
 
 use crate::report::bgp_monitor::DaemonSnapshot;
@@ -27,6 +28,8 @@ pub enum Job {
     WriteLbNode(Option<Box<str>>, Arc<LBNodeStatus>),
     /// Probe a node that may be dead.
     ProbeSuspect(String, SuspectNode),
+    /// Find out whether a departed node's agent has exited.
+    ProbeExit(ExitProbe),
     /// Write an nftables table in the background, because no step depends on it.
     WriteTable(TableChange),
     /// Check that the nftables tables still have these fingerprints. If probes are given, also send them, read the DSR
@@ -52,6 +55,8 @@ pub enum JobResult {
     LbNode(Result<(), ApiError>),
     /// The name of a suspect node, its details, and whether it replied.
     Suspect(String, SuspectNode, bool),
+    /// An exit probe, and whether the agent has exited.
+    Exit(ExitProbe, bool),
     TableWritten(OwnedTable, WriteOutcome),
     TablesChecked {
         /// The tables that no longer match their expected fingerprints.

@@ -10,6 +10,7 @@ use dataplane::kube_proxy::{ProxyHealthTracker, ProxyRulesTracker};
 use dataplane::return_routing::arp_check::UnnumberedSubnet;
 use decisions::Uptime;
 use decisions::placement::reconcile_scope::LinkAddress;
+use liveness::agent_exit::{ExitProbe, ExitProber};
 use liveness::dead_nodes::SuspectNodes;
 use liveness::dead_nodes::prober::SuspectProber;
 use liveness::job_timer::JobTimer;
@@ -43,6 +44,7 @@ pub(crate) struct JobInputs<'a> {
 pub(crate) struct JobScheduler {
     lbnode: StatusWriteScheduler,
     suspects: SuspectProber,
+    exits: ExitProber,
     routes: DaemonMonitor,
     api_server: JobTimer,
     tables: JobTimer,
@@ -61,6 +63,10 @@ impl JobScheduler {
         &self.routes
     }
 
+    pub(crate) fn set_exit_probes(&mut self, probes: impl Iterator<Item = ExitProbe>) {
+        self.exits.set_probes(probes);
+    }
+
     pub(crate) fn start_due_jobs(&mut self, ctx: &mut Context, inputs: &JobInputs<'_>) -> Vec<Job> {
         let now = ctx.now.uptime;
         let mut jobs = Vec::new();
@@ -68,6 +74,7 @@ impl JobScheduler {
         for (name, suspect) in self.suspects.start_due_probes(now, inputs.suspects, answers) {
             jobs.push(Job::ProbeSuspect(name, suspect));
         }
+        jobs.extend(self.exits.start_due_probes(now).into_iter().map(Job::ProbeExit));
 
         if let Some(status) = inputs.status.filter(|status| self.lbnode.start_if_due(now, status)) {
             jobs.push(lbnode_write_job(ctx, status.clone()));
@@ -107,6 +114,7 @@ impl JobScheduler {
         let deadlines = [
             self.lbnode.next_deadline(),
             self.suspects.next_deadline(),
+            self.exits.next_deadline(),
             self.routes.next_deadline(),
             self.api_server.next_deadline(),
             self.tables.next_deadline(),
@@ -133,6 +141,10 @@ impl JobScheduler {
             JobResult::Suspect(name, suspect, has_answered) => {
                 self.suspects
                     .record_result(name, suspect, has_answered, &mut results.suspect_answers)
+            }
+            JobResult::Exit(probe, has_exited) => {
+                self.exits.finish(now, &probe);
+                has_exited
             }
             JobResult::TableWritten(table, outcome) => {
                 ctx.tables.finish_write(now, table, outcome);

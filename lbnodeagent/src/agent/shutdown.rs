@@ -35,6 +35,11 @@ const MAX_ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(20);
 impl Agent {
     /// Hands over or retains this node's VIPs before the agent exits. Don't call [`Agent::step`] afterwards.
     pub async fn shut_down(&mut self, host: &mut impl HostOperations, has_peers: bool) {
+        // The next agent may be of a release that neither renews the table's lease nor removes it.
+        self.yielding.clear();
+        self.ctx.tables.invalidate(OwnedTable::Yield);
+        self.sync_table(host, OwnedTable::Yield).await;
+
         if has_peers && self.should_keep_vips(plan::moves_break_connections) && host.expects_restart().await {
             self.keep_addresses(host).await;
         } else {

@@ -5,3 +5,4 @@ pub(crate) mod dsr_controller;
 pub(crate) mod port_filter_controller;
 pub(crate) mod return_routing_controller;
 pub(crate) mod traffic_inputs;
+pub(crate) mod yield_inputs;

@@ -17,6 +17,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use liveness::timers::YIELD_LEASE_TIMEOUT;
+
 use super::harness::cases::{Fault, Network, case_filter, run_cases};
 use super::harness::event::SimEvent;
 use super::harness::rng::Rng;
@@ -112,7 +114,8 @@ fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
 fn is_harmless(fault: Fault, length: Duration) -> bool {
     match fault {
         Fault::LaggingWatches | Fault::NoApi | Fault::DeniedWatches => true,
-        Fault::Kill | Fault::Pause => length < AGENT_RESTART_GRACE,
+        Fault::Kill => length < YIELD_LEASE_TIMEOUT,
+        Fault::Pause => length < AGENT_RESTART_GRACE,
         _ => false,
     }
 }

@@ -18,6 +18,7 @@ pub(crate) mod slow_runs;
 pub(crate) mod topology;
 mod trace;
 pub(crate) mod watches;
+mod yielding;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};

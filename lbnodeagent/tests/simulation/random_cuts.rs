@@ -12,7 +12,7 @@ const RANDOM_CUTS: Topology = Topology {
     cuts: CutPlan::Random,
     ..TWO_LINKS
 };
-/// A standby can hand a VIP back this long before its owner is demoted ("A second link" in docs/failover-reference.md).
+/// A standby can hand a VIP back this long before its owner is demoted ("Rare cases" in docs/design.md).
 const MAX_DEMOTION_DELAY: Duration = Duration::from_secs(5);
 
 fn small_cluster(seed: u64) -> SimOptions {

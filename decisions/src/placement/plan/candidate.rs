@@ -52,6 +52,12 @@ pub struct CandidateNode {
     pub advertises_all: bool,
     /// Gossip declared the node down, and its agent has since restarted but isn't taking part in elections yet.
     pub is_restarting: bool,
+    /// The node has departed, and a probe has shown that its agent has exited.
+    pub has_exited: bool,
+    /// Without an agent, the node stops answering for each VIP that a peer announces.
+    pub yields_vips: bool,
+    /// The subnets in which the node's VIPs are anycast addresses, which end with its agent.
+    pub anycast_subnets: BTreeSet<IpNet>,
     pub state: MemberState,
 }
 
@@ -121,6 +127,10 @@ impl CandidateNode {
             .iter()
             .chain(&self.unnumbered_subnets)
             .any(|net| net.contains(&vip))
+    }
+
+    pub(super) fn holds_as_anycast(&self, vip: IpAddr) -> bool {
+        self.anycast_subnets.iter().any(|net| net.contains(&vip))
     }
 
     /// Whether the node has another NIC in the subnet of its own `address`.

@@ -7,6 +7,7 @@ use crds::record::FOREIGN_OWNER;
 
 use super::candidate::Verdict;
 use super::decision::{ConflictCheck, LinkAccess, Winner, decide_placement};
+use super::early_takeover::loses_vip;
 use super::preemption::{eligible_holders, is_holder_returning, is_holder_unknown};
 use super::ranking::rank_by_health;
 use super::{
@@ -42,11 +43,25 @@ pub(super) fn place_local(
         last_owner: shared.recorded_owner(),
     };
 
+    let is_in_kernel = link.is_some_and(|link| subnets.has_address((link, vip)) || subnets.has_hidden(vip));
     let prefers_holder = !shared.policy.preempts();
     let mut holders = Vec::new();
     if prefers_holder {
         holders = eligible_holders(input, shared, |name, node| election.is_alive(name, node));
         election.last_owner = holders.first().map(|(name, _)| *name).or(election.last_owner);
+    }
+    if let Some(owner) = election
+        .last_owner
+        .and_then(|name| input.candidates.get_key_value(name))
+    {
+        let successor = || {
+            let mut ranking = holders.iter().copied().chain(rank_by_health(input, shared));
+            let (name, _) = ranking.find(|(name, node)| election.is_alive(name, node))?;
+            Some(name)
+        };
+        if loses_vip(input, shared, (owner.0, owner.1), is_in_kernel, successor) {
+            election.last_owner = None;
+        }
     }
     let others = rank_by_health(input, shared).filter(|(name, _)| holders.iter().all(|(holder, _)| holder != name));
     let result = election.elect(holders.iter().copied().chain(others), &mut plan.probe_targets);
@@ -103,8 +118,7 @@ pub(super) fn place_local(
     // A released VIP stays in the kernel for a moment, but with `preempt: false` it no longer counts as held. Taking it
     // back is then a new takeover.
     let is_released = prefers_holder && !input.holders.local.vips.contains(&vip);
-    let is_held = !is_released && link.is_some_and(|link| subnets.has_address((link, vip)) || subnets.has_hidden(vip));
-    decide_placement(winner, access, is_held)
+    decide_placement(winner, access, is_in_kernel && !is_released)
 }
 
 /// Whether another load balancer has announced the VIP so far, and this node hasn't added it yet.
@@ -215,10 +229,11 @@ impl<'a> VipElection<'a> {
         let (link, address) = (target.link, target.address);
         // For a member, the ARP or NDP probe asks for the member's own address. For a departed node, it asks for the
         // first VIP that the node owned. That requires a probe in the VIP's subnet, because the node wouldn't reply for
-        // the VIP on another subnet.
+        // the VIP on another subnet. An anycast VIP says nothing about the node, because it ends with the agent.
         let is_in_subnet = self.address_in_subnet(peer).is_some();
         let probed_ip = match peer.state {
             MemberState::Member => Some(address),
+            MemberState::Departed(_) if peer.holds_as_anycast(vip) => None,
             MemberState::Departed(_) => (self.last_owner == Some(&target.node) && is_in_subnet).then_some(vip),
         };
 

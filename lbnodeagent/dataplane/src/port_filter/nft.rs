@@ -74,7 +74,7 @@
 //! ```
 //!
 //! Each port set has a sibling for each larger block size (see `port_blocks`), such as `ports-16`, and each rule
-//! that uses them is repeated for the siblings. Only the [`lease`] expires, because a VIP can outlive its agent.
+//! that uses them is repeated for the siblings. Only the [`LEASE`] expires, because a VIP can outlive its agent.
 //!
 //! `prerouting` runs after connection tracking, but before any NAT or redirection, including the rules for node ports
 //! and host ports. The chain therefore sees the port that the client chose. It works equally with every kube-proxy
@@ -104,6 +104,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use crds::Family;
 use linux::netfilter::NftBatch;
@@ -117,8 +118,17 @@ use liveness::gossip::GOSSIP_PORT;
 
 use super::port_blocks::{BLOCK_SIZES, PortBlock, port_mask};
 use super::range_lists::{RangeList, RangeListId};
-use super::{FilterChange, FilterElements, VipElement, lease};
+use super::{FilterChange, FilterElements, VipElement};
+use crate::lease::{self, Lease};
 use crate::owned_table::OwnedTable;
+
+/// Tells the filter that an agent is still following the Services' endpoints. Without it, the filter leaves ports
+/// without endpoints to kube-proxy, because their Pods may have returned. If the lease of a running agent expires, a
+/// host port can answer for a Service without endpoints until the next renewal.
+pub const LEASE: Lease = Lease {
+    timeout: Duration::from_secs(3),
+    port: 1,
+};
 
 const ADDRESSES_SET: &str = "addresses";
 /// The sets of open and closed ports, in the order of [`BLOCK_SIZES`].
@@ -355,7 +365,7 @@ fn add_translated_chain(table: NftTable, batch: &mut NftBatch) {
 }
 
 fn add_client_chains(table: NftTable, batch: &mut NftBatch) {
-    lease::add_lease(table, batch);
+    LEASE.add_to(table, batch);
     for (chain, hook) in [
         (CLIENTS_CHAIN, NF_INET_PRE_ROUTING),
         (OWN_CLIENTS_CHAIN, NF_INET_LOCAL_OUT),

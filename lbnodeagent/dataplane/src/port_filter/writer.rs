@@ -9,9 +9,11 @@ use crds::Family;
 use linux::neighbor::NeighborAnnouncer;
 use prometheus_client::metrics::counter::Counter;
 
+use super::FilterChange;
 use super::drop_counter::DropCounter;
 use super::flush_guard::FlushGuard;
-use super::{FilterChange, lease};
+use super::nft::LEASE;
+use crate::owned_table::OwnedTable;
 
 /// Clones share their state.
 #[derive(Clone, Debug)]
@@ -63,9 +65,9 @@ impl PortFilterWriter {
     pub async fn keep_lease(self, socket: Arc<NeighborAnnouncer>) {
         loop {
             for family in lock(&self.leased_families).iter() {
-                lease::renew(&socket, *family);
+                LEASE.renew(&socket, OwnedTable::Ports.in_family(*family));
             }
-            tokio::time::sleep(lease::RENEW_INTERVAL).await;
+            tokio::time::sleep(LEASE.renew_interval()).await;
         }
     }
 }

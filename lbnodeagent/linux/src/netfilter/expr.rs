@@ -189,6 +189,15 @@ pub fn write_ip_header(from: Register, family: Family, offset: u32, length: u32)
     NftExpr::new("payload", &attrs)
 }
 
+/// Overwrites an ARP packet's sender IP or an IPv6 packet's source. For IPv6, it also updates the transport checksum.
+pub fn write_neighbor_source(from: Register, family: Family) -> NftExpr {
+    let from = be32_attr(NFTA_PAYLOAD_SREG, from);
+    let (offset, length) = if family == Family::V4 { (14, 4) } else { (8, 16) };
+    let mut attrs = payload_attrs(from, PacketHeader::Network, offset, length);
+    attrs.extend((family == Family::V6).then(|| be32_attr(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR)));
+    NftExpr::new("payload", &attrs)
+}
+
 pub fn load_source_port(to: Register) -> NftExpr {
     load_payload(to, PacketHeader::Transport, 0, 2)
 }

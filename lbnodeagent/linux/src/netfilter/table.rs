@@ -125,25 +125,44 @@ pub fn jump_element(key: &[u8], chain: &str) -> SetElement {
 #[derive(Clone, Copy, Debug)]
 pub struct NftTable {
     pub(crate) name: &'static str,
+    /// The family of the table's addresses.
     pub family: Family,
+    nft_family: NftFamily,
 }
 
 /// Methods that add changes to a batch.
 impl NftTable {
     pub const fn new(name: &'static str, family: Family) -> Self {
-        Self { name, family }
+        let nft_family = NftFamily(nfproto(family));
+        Self {
+            name,
+            family,
+            nft_family,
+        }
+    }
+
+    /// A table of the `arp` family.
+    pub const fn for_arp(name: &'static str) -> Self {
+        Self {
+            nft_family: NftFamily(NFPROTO_ARP),
+            ..Self::new(name, Family::V4)
+        }
+    }
+
+    pub const fn is_arp(self) -> bool {
+        self.nft_family.0 == NFPROTO_ARP
     }
 
     pub fn add_table(self, batch: &mut NftBatch) {
         let attrs = [string_attr(NFTA_TABLE_NAME, self.name)];
-        batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, self.family, &attrs);
+        batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, self.nft_family, &attrs);
     }
 
     /// Adds a table with the `owner` flag, which needs Linux 5.12. Commit the batch with [`OwnerSocket::commit`].
     pub fn add_table_with_owner(self, batch: &mut NftBatch) {
         let flags = be32_attr(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
         let attrs = [string_attr(NFTA_TABLE_NAME, self.name), flags];
-        batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, self.family, &attrs);
+        batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, self.nft_family, &attrs);
     }
 
     /// Deletes the table if it exists. The batch first adds the table, because deleting a missing table would make the
@@ -151,7 +170,7 @@ impl NftTable {
     pub fn delete_table(self, batch: &mut NftBatch) {
         self.add_table(batch);
         let attrs = [string_attr(NFTA_TABLE_NAME, self.name)];
-        batch.add(NFT_MSG_DELTABLE, 0, self.family, &attrs);
+        batch.add(NFT_MSG_DELTABLE, 0, self.nft_family, &attrs);
     }
 
     /// Adds a chain. A chain without a `hook` runs only when a rule jumps to it.
@@ -163,7 +182,7 @@ impl NftTable {
             attrs.push(nested_attr(NFTA_CHAIN_HOOK, &[hook, priority]));
             attrs.push(string_attr(NFTA_CHAIN_TYPE, chain_type));
         }
-        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, self.family, &attrs);
+        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, self.nft_family, &attrs);
     }
 
     /// Deletes a base chain and recreates it with its current hook and rules. The kernel then runs it before other
@@ -171,16 +190,16 @@ impl NftTable {
     pub fn recreate_base_chain(self, batch: &mut NftBatch, chain: &str) -> io::Result<()> {
         let mut attrs = self.chain_attrs(chain);
         self.flush_rules(batch, Some(chain));
-        batch.add(NFT_MSG_DELCHAIN, 0, self.family, &attrs);
+        batch.add(NFT_MSG_DELCHAIN, 0, self.nft_family, &attrs);
 
         let kinds = [NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE, NFTA_CHAIN_USERDATA];
         attrs.extend(copy_attrs(&self.read_chain(chain)?, &kinds));
-        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, self.family, &attrs);
+        batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, self.nft_family, &attrs);
 
         for rule in self.read_rules(chain)? {
             let mut attrs = self.rule_attrs(Some(chain));
             attrs.extend(copy_attrs(&rule, &[NFTA_RULE_EXPRESSIONS, NFTA_RULE_USERDATA]));
-            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.family, &attrs);
+            batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.nft_family, &attrs);
         }
         Ok(())
     }
@@ -199,12 +218,12 @@ impl NftTable {
     pub fn add_rule(self, batch: &mut NftBatch, chain: &str, exprs: impl IntoIterator<Item = NftExpr>) {
         let mut attrs = self.rule_attrs(Some(chain));
         attrs.push(nested_attr(NFTA_RULE_EXPRESSIONS, &sequence(exprs).0));
-        batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.family, &attrs);
+        batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.nft_family, &attrs);
     }
 
     /// Removes all rules from `chain`, or from the whole table if `chain` is `None`.
     pub fn flush_rules(self, batch: &mut NftBatch, chain: Option<&str>) {
-        batch.add(NFT_MSG_DELRULE, 0, self.family, &self.rule_attrs(chain));
+        batch.add(NFT_MSG_DELRULE, 0, self.nft_family, &self.rule_attrs(chain));
     }
 
     /// Adds a set or map. `id` must be unique among the sets in the batch.
@@ -227,7 +246,7 @@ impl NftTable {
         attrs.push(be32_attr(NFTA_SET_ID, id));
         attrs.extend((milliseconds > 0).then(|| bytes_attr(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes())));
 
-        batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, self.family, &attrs);
+        batch.add(NFT_MSG_NEWSET, NLM_F_CREATE, self.nft_family, &attrs);
     }
 
     fn element_list_attrs(self, set: &str) -> Vec<NetlinkAttr> {
@@ -252,19 +271,19 @@ impl NftTable {
 
     pub fn add_elements(self, batch: &mut NftBatch, set: &str, elements: impl IntoIterator<Item = SetElement>) {
         for attrs in self.element_messages(set, elements) {
-            batch.add(NFT_MSG_NEWSETELEM, NLM_F_CREATE, self.family, &attrs);
+            batch.add(NFT_MSG_NEWSETELEM, NLM_F_CREATE, self.nft_family, &attrs);
         }
     }
 
     /// Deletes elements from a set. The whole batch fails if one of them is missing.
     pub fn delete_elements(self, batch: &mut NftBatch, set: &str, elements: LazyElements<'_>) {
         for attrs in self.element_messages(set, elements) {
-            batch.add(NFT_MSG_DELSETELEM, 0, self.family, &attrs);
+            batch.add(NFT_MSG_DELSETELEM, 0, self.nft_family, &attrs);
         }
     }
 
     pub fn flush_set(self, batch: &mut NftBatch, set: &str) {
-        batch.add(NFT_MSG_DELSETELEM, 0, self.family, &self.element_list_attrs(set));
+        batch.add(NFT_MSG_DELSETELEM, 0, self.nft_family, &self.element_list_attrs(set));
     }
 
     /// Adds a counter for [`named_counter`].
@@ -275,7 +294,7 @@ impl NftTable {
             be32_attr(NFTA_OBJ_TYPE, NFT_OBJECT_COUNTER),
             nested_attr(NFTA_OBJ_DATA, &[]),
         ];
-        batch.add(NFT_MSG_NEWOBJ, NLM_F_CREATE, self.family, &attrs);
+        batch.add(NFT_MSG_NEWOBJ, NLM_F_CREATE, self.nft_family, &attrs);
     }
 }
 
@@ -283,7 +302,7 @@ impl NftTable {
 impl NftTable {
     fn dump(self, message: u16, attrs: &[NetlinkAttr], on_entry: impl FnMut(&[u8])) -> io::Result<()> {
         let request = (NFNL_SUBSYS_NFTABLES, message);
-        exchange(request, NLM_F_DUMP, self.family, attrs, on_entry)
+        exchange(request, NLM_F_DUMP, self.nft_family, attrs, on_entry)
     }
 
     /// Returns the table's handle and flags, or `None` if the table doesn't exist. The kernel never reuses a handle, so
@@ -302,7 +321,7 @@ impl NftTable {
 
     fn read_chain(self, chain: &str) -> io::Result<Vec<u8>> {
         let request = (NFNL_SUBSYS_NFTABLES, NFT_MSG_GETCHAIN);
-        read_entry(request, self.family, &self.chain_attrs(chain))
+        read_entry(request, self.nft_family, &self.chain_attrs(chain))
     }
 
     /// Returns the chain's handle, or `None` if the chain doesn't exist. Handles are never reused within a table.

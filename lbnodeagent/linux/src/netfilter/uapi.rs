@@ -16,7 +16,7 @@ constants! {
 
 // linux/in.h, linux/in6.h, linux/if_arp.h, linux/if_packet.h, linux/rtnetlink.h
 constants! {
-    u8: PACKET_OTHERHOST = 3;
+    u8: PACKET_HOST = 0, PACKET_OTHERHOST = 3;
     u8: IPPROTO_ICMP = 1, IPPROTO_TCP = 6, IPPROTO_UDP = 17, IPPROTO_ICMPV6 = 58;
     u16: ARPHRD_ETHER = 1;
     u32: RTN_LOCAL = 2;
@@ -27,12 +27,12 @@ constants! {
     u16: IFLA_INET_CONF = 1, IPV4_DEVCONF_SRC_VMARK = 24;
 }
 
-// linux/netfilter.h, linux/netfilter/nfnetlink.h
+// linux/netfilter.h, linux/netfilter_arp.h, linux/netfilter/nfnetlink.h
 constants! {
-    u8: NFPROTO_UNSPEC = 0, NFPROTO_IPV4 = 2, NFPROTO_IPV6 = 10;
+    u8: NFPROTO_UNSPEC = 0, NFPROTO_IPV4 = 2, NFPROTO_ARP = 3, NFPROTO_IPV6 = 10;
     i32: NF_DROP = 0, NF_ACCEPT = 1;
     u32: NF_INET_PRE_ROUTING = 0, NF_INET_LOCAL_IN = 1, NF_INET_FORWARD = 2;
-    u32: NF_INET_LOCAL_OUT = 3, NF_INET_POST_ROUTING = 4;
+    u32: NF_INET_LOCAL_OUT = 3, NF_INET_POST_ROUTING = 4, NF_ARP_IN = 0, NF_ARP_OUT = 1;
     u16: NFNL_SUBSYS_CTNETLINK = 1, NFNL_SUBSYS_NFTABLES = 10, NFNL_MSG_BATCH_BEGIN = 0x10, NFNL_MSG_BATCH_END = 0x11;
     u16: NFNL_BATCH_GENID = 1;
 }
@@ -110,9 +110,9 @@ constants! {
     u32: NFT_NG_RANDOM = 1;
     u16: NFTA_OBJREF_IMM_TYPE = 1, NFTA_OBJREF_IMM_NAME = 2;
     u16: NFTA_PAYLOAD_DREG = 1, NFTA_PAYLOAD_BASE = 2, NFTA_PAYLOAD_OFFSET = 3, NFTA_PAYLOAD_LEN = 4;
-    u16: NFTA_PAYLOAD_SREG = 5, NFTA_PAYLOAD_CSUM_TYPE = 6, NFTA_PAYLOAD_CSUM_OFFSET = 7;
+    u16: NFTA_PAYLOAD_SREG = 5, NFTA_PAYLOAD_CSUM_TYPE = 6, NFTA_PAYLOAD_CSUM_OFFSET = 7, NFTA_PAYLOAD_CSUM_FLAGS = 8;
     u32: NFT_PAYLOAD_LL_HEADER = 0, NFT_PAYLOAD_NETWORK_HEADER = 1, NFT_PAYLOAD_TRANSPORT_HEADER = 2;
-    u32: NFT_PAYLOAD_CSUM_INET = 1;
+    u32: NFT_PAYLOAD_CSUM_INET = 1, NFT_PAYLOAD_L4CSUM_PSEUDOHDR = 1;
     u16: NFTA_REJECT_TYPE = 1, NFTA_REJECT_ICMP_CODE = 2;
     u32: NFT_REJECT_ICMP_UNREACH = 0, NFT_REJECT_TCP_RST = 1;
     u16: NFTA_TARGET_NAME = 1, NFTA_TARGET_REV = 2, NFTA_TARGET_INFO = 3;
@@ -127,7 +127,7 @@ mod tests {
     const HEADERS: &str = "netlink in in6 if_arp if_packet rtnetlink if_link ip netfilter netfilter/nfnetlink \
                            netfilter/nfnetlink_conntrack \
                            netfilter/nf_conntrack_common netfilter/nf_conntrack_tuple_common netfilter/nf_tables \
-                           netfilter/nf_tables_compat";
+                           netfilter/nf_tables_compat netfilter_arp";
 
     #[test]
     fn constants_match_kernel_headers() {

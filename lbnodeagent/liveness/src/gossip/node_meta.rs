@@ -46,6 +46,9 @@ const EXT_UNNUMBERED_MACS: u8 = 5;
 /// An extension that holds the health of up to four subnets. Each takes three bytes: the subnet's one-based index, the
 /// checks that the node passes, and the checks that demote it.
 const EXT_HEALTH: u8 = 6;
+/// An extension that holds a bit mask (8 bytes) of the subnets whose VIPs are anycast addresses. The lowest bit stands
+/// for the first subnet.
+const EXT_ANYCAST: u8 = 7;
 const EXTENSION_LEN: usize = 17;
 
 /// The state that a node publishes to all gossip members.
@@ -101,6 +104,10 @@ pub struct NodeMeta {
     pub has_outdated_view: bool,
     /// The node has the tunnel between racks, and the table that guards it.
     pub has_tunnel: bool,
+    /// The node has the yield table: without an agent, it stops answering for the VIPs that peers announce.
+    pub yields_vips: bool,
+    /// The subnets, among `subnets` and `unnumbered_subnets`, in which the node's VIPs end with its agent.
+    pub anycast_subnets: BTreeSet<IpNet>,
     /// The health check results for each checked subnet in `subnets` and `unnumbered_subnets`.
     pub health: BTreeMap<IpNet, SubnetHealth>,
     /// The number of *handbacks*, modulo `NodeMeta::HANDBACK_MODULUS`. In a handback, this node releases VIPs that
@@ -246,16 +253,21 @@ impl NodeMeta {
             try_append(&encode_extension(EXT_UNNUMBERED_MACS, &data));
         }
 
-        let health = self
-            .subnets
-            .iter()
-            .take(written)
-            .chain(self.unnumbered_subnets.iter().take(unnumbered))
-            .zip(1_u8..)
-            .filter_map(|(subnet, number)| {
-                let health = self.health.get(subnet)?;
-                Some([number, health.passed, health.demoted])
-            });
+        let listed = self.subnets.iter().take(written);
+        let listed = listed.chain(self.unnumbered_subnets.iter().take(unnumbered));
+        let anycast = listed
+            .clone()
+            .zip(0..64)
+            .filter(|(net, _)| self.anycast_subnets.contains(net));
+        let bits = anycast.fold(0_u64, |bits, (_, index)| bits | 1 << index);
+        if bits != 0 {
+            try_append(&encode_extension(EXT_ANYCAST, &bits.to_be_bytes()));
+        }
+
+        let health = listed.zip(1_u8..).filter_map(|(subnet, number)| {
+            let health = self.health.get(subnet)?;
+            Some([number, health.passed, health.demoted])
+        });
         for entries in health.collect::<Vec<_>>().chunks(4) {
             try_append(&encode_extension(EXT_HEALTH, entries.as_flattened()));
         }
@@ -268,7 +280,7 @@ impl NodeMeta {
 
     /// Returns each flag with its byte index and bit mask. Byte 0 is in the header, and bytes 1 to 3 are in the
     /// [`EXT_FLAGS`] extension. The unused bits are zero.
-    fn flags_mut(&mut self) -> [(&mut bool, usize, u8); 15] {
+    fn flags_mut(&mut self) -> [(&mut bool, usize, u8); 16] {
         [
             (&mut self.is_leaving, 0, 0x01),
             (&mut self.is_drained, 0, 0x02),
@@ -285,6 +297,7 @@ impl NodeMeta {
             (&mut self.advertises_all, 2, 0x08),
             (&mut self.has_outdated_view, 2, 0x80),
             (&mut self.has_tunnel, 3, 0x01),
+            (&mut self.yields_vips, 3, 0x40),
         ]
     }
 
@@ -332,6 +345,12 @@ impl NodeMeta {
                         meta.health
                             .extend(subnet.map(|subnet| (*subnet, SubnetHealth { passed, demoted })));
                     }
+                }
+                MetaEntry::Extension(EXT_ANYCAST, data) => {
+                    let bits = data.first_chunk().copied().map_or(0, u64::from_be_bytes);
+                    let listed = subnets.iter().chain(&meta.unnumbered_subnets).zip(0..64);
+                    let anycast = listed.filter(|(_, index)| bits >> index & 1 == 1);
+                    meta.anycast_subnets = anycast.map(|(net, _)| *net).collect();
                 }
                 // This must be the first extension, because it moves entries out of `subnets`, and no MAC or gossip
                 // address may refer to those entries.
@@ -619,7 +638,8 @@ mod tests {
             unnumbered_subnets in proptest::collection::btree_set(any_subnet(), 0..40),
             unnumbered_macs in proptest::collection::btree_set(any::<Mac>(), 0..6),
         ) {
-            let meta = NodeMeta { subnets, unnumbered_subnets, unnumbered_macs, ..NodeMeta::default() };
+            let anycast_subnets = subnets.iter().chain(&unnumbered_subnets).step_by(3).copied().collect();
+            let meta = NodeMeta { subnets, unnumbered_subnets, unnumbered_macs, anycast_subnets, ..NodeMeta::default() };
             let encoded = meta.encode();
             let decoded = NodeMeta::decode(&encoded.bytes).unwrap();
 

@@ -12,6 +12,7 @@ use decisions::placement::node_network::NodeNetwork;
 use decisions::placement::plan::{self, CandidateNode, DepartureAge, MemberState, NetmaskVotes, Placement, VipPlan};
 use decisions::placement::reconcile_scope::ReconcileScope;
 use ipnet::IpNet;
+use liveness::agent_exit::ExitProbe;
 use liveness::blocked_probe_port::BlockedPortDetector;
 use liveness::candidates::MemberHistory;
 use liveness::detector::{PeerState, PeerStates, PeerVips, ProbeAssignment, ProbeMode, ProbeTarget, ProbeTargets};
@@ -181,6 +182,23 @@ impl PeerTracker {
             }
         }
         candidates
+    }
+
+    /// Returns a probe for each departed owner whose standby is this node, and whose kernel replies without its agent.
+    pub(crate) fn exit_probes(&self, ctx: &Context) -> impl Iterator<Item = ExitProbe> {
+        let view = &ctx.peer_view;
+        let silent = self.owner_targets.keys().filter(|target| {
+            view.peer_states.get(target) == Some(&PeerState::Node) && !view.live_members.contains_key(&target.node)
+        });
+        let nodes: BTreeSet<&String> = silent.map(|target| &target.node).collect();
+        nodes
+            .into_iter()
+            .filter_map(|name| self.departed.exit_probe(ctx.now.uptime, name))
+    }
+
+    pub(crate) fn record_exit(&mut self, probe: &ExitProbe) {
+        tracing::info!(node = probe.node, "the node's agent has exited");
+        self.departed.record_exit(probe);
     }
 
     /// Whether elections take health into account. All agents must agree on this, or a VIP could end up on two nodes or

@@ -270,8 +270,7 @@ impl DsrController {
         let presumed_dead_before = self.presumed_dead.len();
         self.update_vips(ctx, &decision.scope, &decision.plan.placements);
         for (vip, takeover) in &decision.takeovers {
-            let is_previous_alive = matches!(takeover.cause, TakeoverCause::HandedOver | TakeoverCause::Elected);
-            let previous_owner = is_previous_alive.then_some(takeover.previous_owner.as_str());
+            let previous_owner = takeover.is_previous_alive.then_some(takeover.previous_owner.as_str());
             self.planner.record_takeover(ctx.now.uptime, *vip, previous_owner);
             if takeover.cause == TakeoverCause::Silent {
                 let until = ctx.now.uptime + PRESUMED_DEAD_PERIOD;

@@ -29,6 +29,8 @@ pub(crate) struct Takeover {
     target: Option<ProbeTarget>,
     pub(crate) cause: TakeoverCause,
     pub(crate) election: ElectionReason,
+    /// Whether the previous owner's kernel still serves its connections.
+    pub(crate) is_previous_alive: bool,
 }
 
 impl Takeover {
@@ -44,7 +46,13 @@ impl Takeover {
             Some(candidate) if candidate.state == MemberState::Member => TakeoverCause::Elected,
             _ => TakeoverCause::Departed,
         };
+        let is_previous_alive = match cause {
+            TakeoverCause::HandedOver | TakeoverCause::Elected => true,
+            TakeoverCause::Departed => candidate.is_some_and(|candidate| candidate.has_exited),
+            TakeoverCause::Silent => false,
+        };
         Self {
+            is_previous_alive,
             previous_owner: previous_owner.to_owned(),
             target,
             cause,

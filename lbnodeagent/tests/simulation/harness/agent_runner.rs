@@ -9,7 +9,7 @@ use crds::event::Reason;
 use dataplane::dsr::DsrCheckResult;
 use dataplane::dsr::counters::{CounterValues, FlowCounter};
 use dataplane::dsr::health::ProbeFault;
-use dataplane::owned_table::TableFingerprint;
+use dataplane::owned_table::{OwnedTable, TableFingerprint};
 use dataplane::return_routing::arp_check::LinkSysctls;
 use dataplane::table_change::TableChange;
 use dataplane::table_writer::WriteOutcome;
@@ -409,7 +409,15 @@ impl Simulation {
                 JobResult::Suspect(name, suspect, self.are_connected(node, other, 0, Family::V4))
             }
             Job::WriteTable(change) => JobResult::TableWritten(change.table(), WriteOutcome::Written(None)),
-            Job::CheckTables(_, probes) => {
+            Job::ProbeExit(probe) => {
+                let has_exited = self.run_exit_probe(node, &probe);
+                JobResult::Exit(probe, has_exited)
+            }
+            Job::CheckTables(mut tables, probes) => {
+                let yield_table = self.nodes[node].yield_table.as_ref();
+                let has_yielded = yield_table.is_some_and(|table| !table.yielded.is_empty());
+                tables.retain(|(table, _)| *table == OwnedTable::Yield && has_yielded);
+
                 // A network policy drops connections all the time.
                 let counters = CounterValues::from_iter([(FlowCounter::BeforeFirewall, self.event_count)]);
                 let is_cut_off = self.nodes[node].is_disconnected;
@@ -420,7 +428,7 @@ impl Simulation {
                     ..DsrCheckResult::default()
                 });
                 JobResult::TablesChecked {
-                    mismatches: Vec::new(),
+                    mismatches: tables,
                     forwarding: check,
                     has_proxy_rules: Some(self.nodes[node].has_proxy_rules),
                     has_host_ports: Some(false),
@@ -562,8 +570,10 @@ impl HostOperations for SimHost<'_> {
     }
 
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome {
-        let TableChange::Dsr(update) = change else {
-            return WriteOutcome::Written(None);
+        let update = match change {
+            TableChange::Dsr(update) => update,
+            TableChange::Yield(change) => return self.sim.write_yield_table(self.node, change),
+            _ => return WriteOutcome::Written(None),
         };
         if update.added.values().any(|vip| vip.previous_owner.is_some()) {
             self.enter_phase(1);

@@ -171,6 +171,7 @@ impl Simulation {
             }
 
             SimEvent::Kill(node) => {
+                self.stop_renewing_lease(node);
                 self.nodes[node].process = None;
                 self.spread_membership(node);
             }
@@ -208,6 +209,7 @@ impl Simulation {
                 sim_node.is_up = false;
                 sim_node.process = None;
                 sim_node.vips.clear();
+                sim_node.yield_table = None;
                 sim_node.has_dummy = false;
                 self.spread_membership(node);
             }
@@ -219,6 +221,7 @@ impl Simulation {
             },
 
             SimEvent::Pause(node, time) => {
+                self.stop_renewing_lease(node);
                 let until = self.now + time;
                 let sim_node = &mut self.nodes[node];
                 sim_node.paused_until = sim_node.paused_until.max(until);

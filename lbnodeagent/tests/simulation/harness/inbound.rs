@@ -50,6 +50,7 @@ impl Simulation {
 
     pub(crate) fn broadcast_claim(&mut self, by: usize, vip: IpAddr) {
         for to in self.broadcast(by, link_of(vip), Family::of(vip)) {
+            self.yield_to_announcement(to, by, vip);
             let Some(process) = &mut self.nodes[to].process else {
                 continue;
             };

@@ -367,7 +367,7 @@ impl Simulation {
     /// Another node that replies to a probe for this address now.
     pub(crate) fn find_holder(&self, by: usize, ip: IpAddr) -> Option<usize> {
         let answers = |at: &usize| {
-            *at != by && self.nodes[*at].holds(ip) && self.are_connected(by, *at, link_of(ip), Family::of(ip))
+            *at != by && self.answers_for(*at, ip) && self.are_connected(by, *at, link_of(ip), Family::of(ip))
         };
         (0..self.nodes.len()).find(answers)
     }

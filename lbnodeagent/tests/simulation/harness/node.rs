@@ -22,6 +22,7 @@ use super::inbound::InboundTraffic;
 use super::scenario::{Illness, TIERS};
 use super::topology::{NodeSetup, Topology, address, link_index, link_of};
 use super::watches::{ApiFault, WatchBacklog};
+use super::yielding::YieldTable;
 
 pub(crate) const ETH_LINK: u32 = 2;
 pub(crate) const DUMMY_LINK: u32 = 99;
@@ -80,6 +81,7 @@ pub(crate) struct SimNode {
     pub(crate) vips: BTreeMap<(u32, IpAddr), KernelAddress>,
     /// When the VIPs with a lifetime expire. No scenario runs long enough to need their removal.
     pub(crate) expiries: BTreeMap<(u32, IpAddr), Uptime>,
+    pub(crate) yield_table: Option<YieldTable>,
     pub(crate) has_dummy: bool,
     /// Its kernel refuses to create a dummy interface.
     pub(crate) refuses_dummy: bool,
@@ -132,6 +134,7 @@ impl SimNode {
             departed_at: BTreeMap::new(),
             vips: BTreeMap::new(),
             expiries: BTreeMap::new(),
+            yield_table: None,
             has_dummy: false,
             refuses_dummy: false,
             refuses_snapshots: false,

@@ -113,13 +113,13 @@ impl Simulation {
         let node = &self.nodes[index];
         node.illnesses.is_empty()
             && node.is_reachable_by(Family::of(vip))
-            && node.holds(vip)
+            && self.answers_for(index, vip)
             && self.reaches_router(index, vip)
             && (node.has_proxy_rules || self.options.scenario.lacks_kube_proxy())
     }
 
     /// Whether the router sends to a node that has released a VIP, and is cut off from its owner on both links. Only the
-    /// owner's paced announcements end that (docs/failover-reference.md). The VIP must still be served at the end.
+    /// owner's paced announcements end that (docs/design.md). The VIP must still be served at the end.
     pub(crate) fn awaits_refresh(&self, vip: IpAddr) -> bool {
         let Some(&former) = self.neighbor_cache.get(&vip) else {
             return false;
@@ -134,7 +134,7 @@ impl Simulation {
     }
 
     /// Whether a node was cut off just after taking a VIP, before the previous owner learned of the move. That owner's
-    /// paced announcements end this outage too (docs/failover-reference.md).
+    /// paced announcements end this outage too (docs/design.md).
     fn is_interrupted_handover(&self, vip: IpAddr) -> bool {
         let times = self.overlap_since.get(&vip).zip(self.unowned_since.get(&vip));
         let next_hop = self.neighbor_cache.get(&vip);

@@ -42,6 +42,8 @@ pub(crate) struct Topology {
     /// The initial `spec.preempt` of the ServiceGroup.
     pub(crate) preempt: bool,
     pub(crate) takeover_delay: Duration,
+    /// Whether the kernels accept the yield table.
+    pub(crate) has_yield_rules: bool,
     /// Paces announcements only.
     pub(crate) arp_burst_rate: u32,
     pub(crate) setup: NodeSetup,
@@ -63,6 +65,7 @@ impl Topology {
         is_traffic_local: false,
         preempt: true,
         takeover_delay: Duration::ZERO,
+        has_yield_rules: true,
         arp_burst_rate: 0,
         setup: NodeSetup::Usual,
         arp: ArpHandling::Plain,
