@@ -306,7 +306,7 @@ smoke-labs: prepare-tools needs-rust
 # These labs build an earlier release, so they need its commit in the Git history.
 RELEASE_TESTS := alerts::upgrade distributions::last_release gitops::last_release hidden_vips::last_release install::released_charts \
   routing::rack_tunnel::faults::last_release subnets::last_release upgrade::upgrade_and_rollback vlan::upgrade_and_rollback \
-  vlan::marks::connections_outlive yielding::last_release
+  vlan::marks::connections_outlive hidden_vips::ipv6::rollback yielding::last_release
 
 lab-tools: needs-test kubernetes
 	@e2e/kubernetes/build --all >/dev/null

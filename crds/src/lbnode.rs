@@ -191,7 +191,7 @@ pub struct LBNodeStatus {
     /// Local addresses that the node announces, by interface.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub announcing: Vec<AnnouncingInterface>,
-    /// Present if the node has a reason to hide local IPv4 VIPs.
+    /// Present if the node has a reason to hide local VIPs.
     pub hiding: Option<HidingStatus>,
     /// Subnets in which the node announces no VIPs, because a program would mistake them for the node IP.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -505,14 +505,15 @@ pub struct AnnouncedAddress {
     pub hidden: Option<String>,
 }
 
-/// Why a node hides local IPv4 VIPs from its other programs.
+/// Why a node hides local VIPs from its other programs. If it hides IPv4 VIPs, this describes those.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HidingStatus {
     /// `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `TalosControlPlane`,
     /// `KubeSpan`, `Talos`, `K3s` or `CalicoFirstFound`. The last three apply only to some VIPs.
     pub reason: String,
-    /// Why some or all of those VIPs can't be hidden: `ArpIgnore`, `CalicoMethod`, `CalicoUnreadable` or `NoLink`.
+    /// Why some or all of those VIPs can't be hidden: `ArpIgnore`, `NoLinkLocalAddress`, `CalicoMethod`,
+    /// `CalicoUnreadable` or `NoLink`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
 }

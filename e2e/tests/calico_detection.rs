@@ -78,9 +78,10 @@ fn routed_vips_leave_node_whose_calico_took_one() -> Result<()> {
 }
 
 #[test]
-fn local_vip_moves_if_calico_took_it() -> Result<()> {
+fn unhidden_local_vip_moves_if_calico_took_it() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let fixture = FailoverFixture::start(&lab).await?;
+        lab.set_hidden(Some(false)).await?;
         lab.apply(&ipv6_service()).await?;
         let vip = VIP6.to_string();
         let owner = wait_for_sole_holder(&lab, &vip, Some("eth0"), WAIT_TIMEOUT).await?;
@@ -101,7 +102,7 @@ fn local_vip_moves_if_calico_took_it() -> Result<()> {
 
 /// Checks that `first-found` would choose the real IP on each node, in both IP families. It takes the first address of
 /// the newest interface that it doesn't skip.
-async fn check_first_found_takes_real_ips(lab: &Lab) -> Result<()> {
+pub(crate) async fn check_first_found_takes_real_ips(lab: &Lab) -> Result<()> {
     for node in lab.nodes() {
         for (family, real_ip) in [("-4", node.ipv4.to_string()), ("-6", node.ipv6.to_string())] {
             let argv = ["ip", family, "-brief", "address", "show", "scope", "global"];
@@ -296,11 +297,12 @@ fn only_first_found_changes_the_interface() -> Result<()> {
 }
 
 #[test]
-fn local_ipv6_vip_waits_for_calicos_new_method() -> Result<()> {
+fn unhidden_ipv6_vip_waits_for_calicos_new_method() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         annotate_real_ips(&lab).await?;
         apply_calico_node(&lab, FIRST_FOUND).await?;
         let fixture = FailoverFixture::start(&lab).await?;
+        lab.set_hidden(Some(false)).await?;
         let vip = VIP6.to_string();
         let check_unannounced = async || {
             check_first_found_takes_real_ips(&lab).await?;
@@ -334,17 +336,17 @@ fn local_ipv6_vip_waits_for_calicos_new_method() -> Result<()> {
 }
 
 #[test]
-fn local_ipv6_vip_moves_to_a_node_where_calico_uses_another_link() -> Result<()> {
+fn unhidden_ipv6_vip_stays_until_calico_takes_it() -> Result<()> {
     Lab::run(options_with_proxy(ProxyMode::None), async |lab| {
         lab.install().await?;
         annotate_real_ips(&lab).await?;
         lab.start_product().await?;
+        lab.set_hidden(Some(false)).await?;
         lab.apply(&ipv6_service()).await?;
         let vip = VIP6.to_string();
         wait_for_announced_reason(&lab, "six", "Announced").await?;
         let owner = wait_for_sole_holder(&lab, &vip, Some("eth0"), WAIT_TIMEOUT).await?;
 
-        // The VIP stays until Calico takes it.
         apply_calico_node(&lab, FIRST_FOUND).await?;
         assert_stays("the VIP stays", 3 * PROBE_MARGIN, async || {
             lab.check_holders(&vip, None, &[&owner]).await
@@ -354,21 +356,7 @@ fn local_ipv6_vip_moves_to_a_node_where_calico_uses_another_link() -> Result<()>
         lab.wait_for_holders(&vip, None, &[], WAIT_TIMEOUT).await?;
         annotate_real_ips(&lab).await?;
 
-        // Each of the other nodes gets its turn, so at least one of them doesn't rank first.
-        for node in NODES.into_iter().filter(|node| *node != owner) {
-            let script =
-                "ip link add mgmt0 up type veth peer name mgmt1 && ip address add fd00:99::1/64 dev mgmt0 nodad";
-            lab.exec(node, ["sh", "-c", script]).await?;
-            annotate_node(&lab, node, "IPv6Address=fd00:99::1/64").await?;
-            lab.wait_for_holders(&vip, None, &[node], WAIT_TIMEOUT).await?;
-
-            annotate_real_ips(&lab).await?;
-            lab.kubectl(["delete", "service", "six"]).await?;
-            lab.wait_for_holders(&vip, None, &[], WAIT_TIMEOUT).await?;
-            lab.apply(&ipv6_service()).await?;
-        }
-
-        // The node that gave up its VIP resumes without a restart too.
+        // The node that gave up its VIP resumes without a restart.
         apply_calico_node(&lab, INTERNAL_IP).await?;
         roll_out_calico(&lab).await?;
         lab.wait_for_holders(&vip, None, &[&owner], WAIT_TIMEOUT).await

@@ -43,6 +43,20 @@ fn calico_uses_a_closed_vlan_with_vxlan() -> Result<()> {
     check_calico_on_vlan(CniPlugin::CalicoVxlan, ProxyMode::Iptables)
 }
 
+#[test]
+#[ignore = "needs Calico: make calico"]
+fn calico_defaults_allow_moving_ipv6_vips() -> Result<()> {
+    let options = LabOptions {
+        pods: PodNetwork::Cni(CniPlugin::Calico),
+        proxy: ProxyMode::Nftables,
+        hidden_vips: false,
+        ..LabOptions::fresh_api_server()
+    };
+    Lab::run(options, async |lab| {
+        crate::hidden_vips::ipv6::check_moving_vips(&lab, Some(CniPlugin::Calico)).await
+    })
+}
+
 fn check_calico_on_vlan(plugin: CniPlugin, proxy: ProxyMode) -> Result<()> {
     let options = LabOptions {
         pods: PodNetwork::Cni(plugin),

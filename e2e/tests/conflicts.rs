@@ -25,7 +25,7 @@ async fn service_field(lab: &Lab, name: &str, path: &str) -> Result<String> {
 }
 
 /// Waits until the events about conflicts contain all of these texts.
-async fn wait_for_conflict_events(lab: &Lab, texts: &[&str]) -> Result<()> {
+pub(crate) async fn wait_for_conflict_events(lab: &Lab, texts: &[&str]) -> Result<()> {
     let path = r#"{.items[?(@.reason=="AddressConflict")].message}"#;
     let messages = KubectlQuery::field(lab, "default", "events", path);
     messages.wait_for_texts(texts, WAIT_TIMEOUT).await

@@ -31,8 +31,12 @@ async fn create_local_service(lab: &Lab) -> Result<()> {
 }
 
 pub(crate) async fn set_internal_ipv4(lab: &Lab, node: &str, ip: &str) -> Result<()> {
+    set_internal_ips(lab, node, ip, &lab.node(node)?.ipv6.to_string()).await
+}
+
+pub(crate) async fn set_internal_ips(lab: &Lab, node: &str, ipv4: &str, ipv6: &str) -> Result<()> {
     let node = lab.node(node)?;
-    let addresses = [ip, &node.ipv6.to_string()].map(|ip| json!({"type": "InternalIP", "address": ip}));
+    let addresses = [ipv4, ipv6].map(|ip| json!({"type": "InternalIP", "address": ip}));
     lab.patch_status("node", "", &node.name, json!({"addresses": addresses}))
         .await
 }

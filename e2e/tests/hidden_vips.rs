@@ -1,5 +1,7 @@
-//! Agents hide local IPv4 VIPs from the programs that would take them for the node IP. For Talos, MicroK8s, Flannel and
+//! Agents hide local VIPs from the programs that would take them for the node IP. For Talos, MicroK8s, Flannel and
 //! Calico, the tests write what these would write into the API.
+
+pub(crate) mod ipv6;
 
 use std::net::SocketAddr;
 

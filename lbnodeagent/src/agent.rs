@@ -70,7 +70,7 @@ use self::effect_queue::EffectQueue;
 use self::full_sync_result::FullSyncResult;
 use self::guards::calico_guard::CalicoGuard;
 use self::guards::hiding_guard::HidingGuard;
-use self::guards::identity_guard::{IdentityGuard, find_local_adopter};
+use self::guards::identity_guard::IdentityGuard;
 use self::guards::stale_prefixes::StalePrefixDetector;
 use self::guards::takeover_guard::TakeoverGuard;
 pub use self::host_operations::HostOperations;
@@ -122,6 +122,8 @@ pub enum AgentInput {
     HolderMessage(HolderMessage),
     /// The peers listed in the DSR table that the previous agent left behind.
     PreviousPeers(Vec<DsrPeer>),
+    /// The previous agent's VIPs that peers have taken over. The agent must receive this before its first step.
+    YieldedVips(BTreeSet<IpAddr>),
     /// The result of [`Effect::StartJob`].
     JobDone(JobResult),
 }
@@ -149,7 +151,7 @@ pub struct Agent {
     identity: IdentityGuard,
     /// Keeps VIPs where Calico won't mistake them for the node IP.
     calico: CalicoGuard,
-    /// Hides local IPv4 VIPs from the programs that would mistake them for the node IP.
+    /// Hides local VIPs from the programs that would mistake them for the node IP.
     hiding: HidingGuard,
     /// Decides which other nodes are candidates for VIPs, and which ones to probe.
     peers: PeerTracker,
@@ -235,6 +237,7 @@ impl Agent {
                 self.dsr.set_previous_peers(peers);
                 effects.requeue_all(uptime);
             }
+            AgentInput::YieldedVips(vips) => self.vips.set_yielded(vips),
             AgentInput::JobDone(result) => {
                 // Probes always fail if the DSR table is missing or was modified, so ignore their results in that case.
                 if let JobResult::TablesChecked {
@@ -477,7 +480,8 @@ impl Agent {
             self.vips.start(&self.ctx, self.takeover_delay.state(), &kernel);
             self.inherited = InheritedVips::new(self.ctx.now.uptime, &kernel);
             let has_vips = kernel.managed_addresses().next().is_some();
-            self.participation.set_answering(has_vips, &mut self.effects);
+            let is_answering = has_vips && !self.vips.has_yielded();
+            self.participation.set_answering(is_answering, &mut self.effects);
         }
         self.peers.update_allowlist(&self.ctx, &mut self.effects);
         self.calico.start_watch(&self.ctx, &mut self.effects);
@@ -566,11 +570,7 @@ impl Agent {
 
         network.assigned_ranges = self.config_selector.assign_ranges(ctx, config, network);
         network.eligibility.extend(self.calico.decision().restrictions.clone());
-        if let Some(program) = find_local_adopter(ctx, network) {
-            self.hiding.record_adoption(program);
-        }
-        let detection = self.calico.ipv4_detection();
-        network.hiding = self.hiding.decide(ctx, (network, config), detection, host, effects);
+        network.hiding = self.hiding.decide(ctx, (network, config), &self.calico, host, effects);
         let exposed = network.restrict_exposed_ranges();
         network.eligibility.extend(exposed);
         let first_found = self.calico.first_found();
@@ -629,9 +629,10 @@ impl Agent {
             return Ok(None);
         };
 
-        if !self.config_selector.is_dummy_ready(&config, &kernel) {
+        let needs_veth_pair = self.config_selector.review_dummy_kind(&config, &kernel);
+        if needs_veth_pair || !self.config_selector.is_dummy_ready(&config, &kernel) {
             let name = &config.dummy_interface;
-            if let Some(link) = self.ensure_dummy(host, name) {
+            if let Some(link) = self.ensure_dummy(host, name, needs_veth_pair) {
                 self.config_selector.use_dummy(name, &link, &mut self.effects);
             }
             (kernel, paused_links) = self.read_kernel(host).await?;
@@ -643,7 +644,7 @@ impl Agent {
             .link_by_name(CALICO_DUMMY_INTERFACE)
             .is_some_and(|link| link.is_up);
         if self.calico.uses_interface() && !(used_interface && is_up) {
-            self.ensure_dummy(host, CALICO_DUMMY_INTERFACE);
+            self.ensure_dummy(host, CALICO_DUMMY_INTERFACE, false);
             (kernel, paused_links) = self.read_kernel(host).await?;
         }
 
@@ -656,10 +657,15 @@ impl Agent {
     }
 
     /// Sets up an interface for routed VIPs. If that fails, the full sync continues, because local VIPs don't need it.
-    fn ensure_dummy(&mut self, host: &mut impl HostOperations, name: &str) -> Option<DummyLink> {
+    fn ensure_dummy(&mut self, host: &mut impl HostOperations, name: &str, as_veth_pair: bool) -> Option<DummyLink> {
         let Self { ctx, effects, .. } = self;
         let record = |error: &KernelError| self.sync_failures.record_missing_dummy(ctx, error, effects);
-        host.ensure_dummy(name).inspect_err(record).ok()
+        let result = if as_veth_pair {
+            host.ensure_veth_pair(name)
+        } else {
+            host.ensure_dummy(name)
+        };
+        result.inspect_err(record).ok()
     }
 
     /// Elects the owners of the VIPs in `scope`, adds or removes this node's addresses, and announces the result.
@@ -717,7 +723,6 @@ impl Agent {
             .emit_vip_events(ctx, vips, &self.port_filter, &decision, effects);
         self.reporter.record_takeovers(ctx, &decision, started_at);
         tables::yield_inputs::apply_plan(&mut self.yielding, ctx, last_sync, &decision);
-        guards::calico_guard::review_refusals(ctx, &decision, effects);
         vips.commit_decision(ctx, decision);
         if !vips.families_in_use(ctx).is_subset(&last_sync.nodes.probed_families) {
             // This is the first VIP in its IP family. A full sync starts the continuous probes in that family.
@@ -906,6 +911,7 @@ impl Agent {
         problems.extend(self.health.problems(ctx, self.peers.agent_without_ranking(ctx)));
         problems.extend(self.dsr.problems(ctx));
         problems.extend(self.port_filter.problems());
+        problems.extend(self.config_selector.node_port_problem(ctx, &network.kernel, proxy));
         problems.extend(self.bypass.problems());
         problems.extend(self.return_routing.problems(ctx, &network.kernel, &self.vips, proxy));
         problems

@@ -2,9 +2,8 @@
 //!
 //! Once a minute, Calico's default method, `first-found`, takes the first global address of the newest interface whose
 //! name it doesn't skip. That would be a routed VIP on `kube-lb0`, so routed VIPs go to `dummy-lb0` instead. It would
-//! also be a local IPv6 VIP, because Linux lists the newest IPv6 address first. Those VIPs have nowhere else to go, so
-//! they are kept off Calico's link. A local IPv4 VIP is at risk only on a link without a node IP, and is
-//! [hidden](super::hiding) there.
+//! also be a local IPv6 VIP, because Linux lists the newest IPv6 address first, or a local IPv4 VIP on a link without a
+//! node IP. Those VIPs are [hidden](super::hiding).
 
 mod daemon_set;
 
@@ -18,7 +17,7 @@ pub use daemon_set::{CalicoDaemonSet, CalicoDetection, CalicoSettings};
 use ipnet::IpNet;
 
 use crate::placement::dummy_interface::DivertedFamilies;
-use crate::placement::eligibility::{Restriction, RestrictionReason, Scope};
+use crate::placement::eligibility::{Restriction, RestrictionReason};
 use crate::placement::kernel::{KernelAddress, KernelSnapshot, Link};
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
@@ -35,7 +34,7 @@ pub enum CalicoRead<'a> {
 }
 
 /// All inputs to [`avoid_adoption`].
-#[expect(missing_debug_implementations, reason = "it has a closure")]
+#[derive(Debug)]
 pub struct CalicoInput<'a> {
     pub read: CalicoRead<'a>,
     /// [`CalicoDecision::first_found`] from the previous decision.
@@ -47,15 +46,11 @@ pub struct CalicoInput<'a> {
     pub own_ips: &'a [IpAddr],
     /// The addresses in Calico's annotations on all other Nodes.
     pub peer_ips: &'a [IpAddr],
-    /// The number of other Nodes, with or without Calico.
-    pub peer_count: usize,
     /// The kernel's state, including the VIPs.
     pub kernel: &'a KernelSnapshot,
-    /// Whether any Service has a VIP in a subnet.
-    pub has_vips_in: &'a dyn Fn(IpNet) -> bool,
 }
 
-/// Where a node puts its VIPs because of Calico. The default value changes nothing.
+/// Where a node puts its routed VIPs because of Calico. The default value changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CalicoDecision {
     /// The IP families that Calico detects with `first-found` on this node. `None` until a read has succeeded.
@@ -66,7 +61,7 @@ pub struct CalicoDecision {
     pub has_unused_interface: bool,
 }
 
-/// Decides where this node puts new VIPs, so that Calico doesn't adopt them.
+/// Decides where this node puts new routed VIPs, so that Calico doesn't adopt them.
 pub fn avoid_adoption(input: &CalicoInput<'_>) -> CalicoDecision {
     if input.dummy_interface != DUMMY_INTERFACE {
         return CalicoDecision::default();
@@ -79,10 +74,8 @@ pub fn avoid_adoption(input: &CalicoInput<'_>) -> CalicoDecision {
 
     match &input.read {
         CalicoRead::Pending if input.has_annotations() => {
-            let reason = RestrictionReason::CalicoUnread;
-            let keep_routed = |family| Restriction::keep_only_routed(family, reason);
+            let keep_routed = |family| Restriction::keep_only_routed(family, RestrictionReason::CalicoUnread);
             decision.restrictions.extend(FAMILIES.map(keep_routed));
-            decision.restrictions.extend(restrict_ipv6_link(input, reason));
         }
         // A stopping agent leaves `dummy-lb0` behind, so that its successor can do without a read.
         CalicoRead::Failed if input.has_annotations() && input.has_dummy() => decision.diverted.new.extend(FAMILIES),
@@ -91,9 +84,6 @@ pub fn avoid_adoption(input: &CalicoInput<'_>) -> CalicoDecision {
             let families = first_found_families(input, sets);
             decision.diverted.new.extend(&families);
             decision.diverted.existing = &families & &adopted_families(input);
-            if families.contains(&Family::V6) {
-                decision.restrictions = restrict_ipv6_link(input, RestrictionReason::CalicoFirstFound);
-            }
 
             // In a cluster without Calico, an interface with this name belongs to someone else.
             let is_ours = input.has_annotations() || input.previous_first_found.is_some_and(|it| !it.is_empty());
@@ -105,11 +95,11 @@ pub fn avoid_adoption(input: &CalicoInput<'_>) -> CalicoDecision {
     decision
 }
 
-/// How Calico detects a node's IPv4 address, as far as that concerns hidden VIPs. The default value means that it
-/// doesn't.
+/// How Calico detects a node's address in one IP family, as far as that concerns hidden VIPs. The default value means
+/// that it doesn't.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "several methods run during a rollout")]
-pub struct Ipv4Detection {
+pub struct AddressDetection {
     /// The cluster has Calico, but the first read of its DaemonSet hasn't ended.
     pub is_pending: bool,
     pub is_unreadable: bool,
@@ -121,23 +111,26 @@ pub struct Ipv4Detection {
     pub cidrs: BTreeSet<IpNet>,
 }
 
-/// Summarises the IPv4 methods of the running and future `calico-node` Pods on this node. `previous` is the last
+/// Summarises a family's methods in the running and future `calico-node` Pods on this node. `previous` is the last
 /// result, which describes the old Pods during a rollout.
-pub fn detect_ipv4(input: &CalicoInput<'_>, previous: &Ipv4Detection) -> Ipv4Detection {
-    let mut detection = Ipv4Detection::default();
+pub fn detect_address(input: &CalicoInput<'_>, family: Family, previous: &AddressDetection) -> AddressDetection {
+    let mut detection = AddressDetection::default();
     let CalicoRead::Done(sets) = &input.read else {
+        // Until the DaemonSet is read, only the annotations show whether Calico uses IPv6 at all.
+        let mut annotated = input.own_ips.iter().chain(input.peer_ips);
+        let is_in_use = annotated.any(|ip| family == Family::V4 || ip.is_ipv6());
         let is_pending = matches!(input.read, CalicoRead::Pending);
-        detection.is_pending = is_pending && input.has_annotations();
-        detection.is_unreadable = !is_pending && input.has_annotations();
+        detection.is_pending = is_pending && is_in_use;
+        detection.is_unreadable = !is_pending && is_in_use;
         return detection;
     };
 
-    detection.is_first_found = first_found_families(input, sets).contains(&Family::V4);
+    detection.is_first_found = first_found_families(input, sets).contains(&family);
     for set in sets.iter().filter(|set| input.is_detected_by(set)) {
-        match &set.possible_ipv4_method {
-            PossibleMethod::NoDetection => {}
-            PossibleMethod::Unreadable => detection.is_unreadable = true,
-            PossibleMethod::Known(method) => {
+        match set.possible_methods.get(&family) {
+            None => {}
+            Some(PossibleMethod::Unreadable) => detection.is_unreadable = true,
+            Some(PossibleMethod::Known(method)) => {
                 detection.sees_hidden_link |= daemon_set::considers_interface(method, HIDDEN_INTERFACE);
                 detection.cidrs.extend(daemon_set::parse_cidrs(method));
             }
@@ -153,19 +146,26 @@ pub fn detect_ipv4(input: &CalicoInput<'_>, previous: &Ipv4Detection) -> Ipv4Det
 }
 
 /// Whether `first-found` looks at a link, and would find no IPv4 address of the node before a VIP there.
-pub fn is_unnumbered_candidate(kernel: &KernelSnapshot, link: &Link) -> bool {
-    !daemon_set::is_skipped(&link.name) && !has_own_ipv4(kernel, link)
+pub fn exposes_ipv4_vips(kernel: &KernelSnapshot, link: &Link) -> bool {
+    !daemon_set::is_skipped(&link.name) && !has_own_address(kernel, link, Family::V4)
 }
 
-/// Whether `first-found` would reach a link before it finds an IPv4 address of the node on another one.
-pub fn is_searched_first(kernel: &KernelSnapshot, index: u32) -> bool {
-    let mut newer = kernel.links.iter().filter(|link| link.index > index);
-    !newer.any(|link| !daemon_set::is_skipped(&link.name) && has_own_ipv4(kernel, link))
-}
-
-fn has_own_ipv4(kernel: &KernelSnapshot, link: &Link) -> bool {
+/// Whether `first-found` would take an IPv6 VIP on a link. `own_ips` are the addresses that Calico has chosen so far.
+pub fn exposes_ipv6_vips(kernel: &KernelSnapshot, link: &Link, own_ips: &[IpAddr]) -> bool {
     let mut addresses = kernel.addresses_on(link.index);
-    addresses.any(|address| address.ip.is_ipv4() && address.makes_subnet_usable())
+    addresses.any(|address| address.ip.is_ipv6() && own_ips.contains(&address.ip))
+        || (!daemon_set::is_skipped(&link.name) && is_searched_first(kernel, link.index, Family::V6))
+}
+
+/// Whether `first-found` would reach a link before it finds an address of the node on another one.
+pub fn is_searched_first(kernel: &KernelSnapshot, index: u32, family: Family) -> bool {
+    let mut newer = kernel.links.iter().filter(|link| link.index > index);
+    !newer.any(|link| !daemon_set::is_skipped(&link.name) && has_own_address(kernel, link, family))
+}
+
+fn has_own_address(kernel: &KernelSnapshot, link: &Link, family: Family) -> bool {
+    let mut addresses = kernel.addresses_on(link.index);
+    addresses.any(|address| Family::of(address.ip) == family && address.makes_subnet_usable())
 }
 
 impl CalicoInput<'_> {
@@ -222,51 +222,6 @@ fn adopted_families(input: &CalicoInput<'_>) -> BTreeSet<Family> {
     let chosen = input.own_ips.iter().chain(input.peer_ips.iter().filter(lacks_own));
     let adopted = chosen.filter(|ip| on_dummy.contains(ip));
     adopted.map(|ip| Family::of(*ip)).collect()
-}
-
-/// Keeps new local IPv6 VIPs off the link that has Calico's IPv6 address.
-///
-/// The node normally stays in the elections, so that the winner can report why it doesn't announce a VIP. But if
-/// another node may be able to announce it, this node releases the subnets in which it holds nothing.
-fn restrict_ipv6_link(input: &CalicoInput<'_>, reason: RestrictionReason) -> Vec<Restriction> {
-    let Some(link) = ipv6_link(input) else {
-        return Vec::new();
-    };
-    let mut restrictions = vec![Restriction::keep_only_ipv6(link, reason)];
-
-    let mut subnets = input.kernel.usable_subnets(link);
-    subnets.retain(|subnet| subnet.addr().is_ipv6());
-    let is_on_link = |ip: &&IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
-    let restricted_peers = match reason {
-        RestrictionReason::CalicoUnread => 0,
-        _ => input.peer_ips.iter().filter(is_on_link).count(),
-    };
-    if restricted_peers < input.peer_count {
-        let holds_vip = |subnet: &IpNet| input.kernel.managed_addresses().any(|vip| subnet.contains(&vip.ip));
-        subnets.retain(|subnet| (input.has_vips_in)(*subnet) && !holds_vip(subnet));
-        let release = |subnet| Restriction::release(Scope::Subnet(link, subnet), reason);
-        restrictions.extend(subnets.into_iter().map(release));
-    }
-    restrictions
-}
-
-/// Returns the link that has Calico's IPv6 address. If Calico hasn't chosen one yet, returns the link that
-/// `first-found` will choose.
-fn ipv6_link(input: &CalicoInput<'_>) -> Option<u32> {
-    let is_own = |address: &&KernelAddress| address.ip.is_ipv6() && is_global(address) && !address.is_managed;
-    let own = input.kernel.addresses.iter().filter(is_own);
-    if let Some(address) = own.clone().find(|address| input.own_ips.contains(&address.ip)) {
-        return Some(address.link);
-    }
-
-    // Until the DaemonSet is read, only the annotations show whether Calico uses IPv6 at all.
-    let mut annotated = input.own_ips.iter().chain(input.peer_ips);
-    if matches!(input.read, CalicoRead::Pending) && !annotated.any(IpAddr::is_ipv6) {
-        return None;
-    }
-    let links = own.filter_map(|address| input.kernel.link(address.link));
-    let considered = links.filter(|link| !daemon_set::is_skipped(&link.name));
-    considered.map(|link| link.index).max()
 }
 
 const fn is_global(address: &KernelAddress) -> bool {

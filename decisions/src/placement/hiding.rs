@@ -1,22 +1,26 @@
 //! Decides which VIPs a node hides from its other programs.
 //!
-//! A local VIP is normally an address of its *uplink*, the interface on which it is announced. A *hidden* VIP is a /32
-//! on a link that stays down. Linux still answers ARP for it on the uplink, but programs that look for the node IP skip
-//! it. IPv6 VIPs are never hidden, because Linux answers neighbour solicitations only for the uplink's own addresses.
+//! A local VIP is normally an address of its *uplink*, the interface on which it is announced. A *hidden* VIP is a host
+//! address on a link that stays down, so programs that look for the node IP skip it. Linux still answers ARP for it on
+//! the uplink.
+//!
+//! Linux answers neighbour solicitations only for the uplink's own addresses, so a hidden IPv6 VIP is also an *anycast
+//! address* of the uplink. That ends with the agent's process, so IPv6 VIPs are hidden only where the node could
+//! otherwise not hold them at all.
 
 mod distributions;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crds::AddressRange;
-use ipnet::IpNet;
+use crds::{AddressRange, Family};
+use ipnet::{IpNet, Ipv6Net};
 use strum::{Display, EnumString};
 
 pub use self::distributions::{
     KUBESPAN_INTERFACE, MICROK8S_LABEL, has_control_plane_label, is_talos_image, k3s_node_ip_interface,
 };
-use crate::placement::calico::Ipv4Detection;
+use crate::placement::calico::AddressDetection;
 use crate::placement::node_identity::IdentityProgram;
 
 /// Why a VIP is hidden. LBNodes store the variants' names.
@@ -65,6 +69,8 @@ impl HidingReason {
 pub enum HidingObstacle {
     /// Nobody would answer ARP requests for the VIP, or the node's own requests would come from another subnet.
     ArpIgnore,
+    /// The node would have no source IP for its own neighbour solicitations.
+    NoLinkLocalAddress,
     /// Calico doesn't skip links that are down, and its method would choose the VIP there.
     CalicoMethod,
     CalicoUnreadable,
@@ -76,6 +82,7 @@ impl HidingObstacle {
     pub const fn description(self) -> &'static str {
         match self {
             Self::ArpIgnore => "the sysctl arp_ignore, or arp_announce on a link without a node IP, would break ARP",
+            Self::NoLinkLocalAddress => "the interface has no IPv6 link-local address",
             Self::CalicoMethod => "Calico's autodetection method would take a hidden VIP for the node IP",
             Self::CalicoUnreadable => "the agent can't read Calico's autodetection method",
             Self::NoLink => "the kernel refuses to set up the link dummy-vip0",
@@ -83,10 +90,11 @@ impl HidingObstacle {
     }
 
     /// Tells the user how to remove the obstacle.
-    pub const fn advice(self) -> &'static str {
+    pub const fn advice(self, family: Family) -> &'static str {
         match self {
             Self::ArpIgnore => "Set both to 0, unless kube-proxy runs in IPVS mode, whose strictARP sets them",
-            Self::CalicoMethod | Self::CalicoUnreadable => IdentityProgram::Calico.advice(crds::Family::V4),
+            Self::NoLinkLocalAddress => "Enable IPv6 link-local addressing on the interface",
+            Self::CalicoMethod | Self::CalicoUnreadable => IdentityProgram::Calico.advice(family),
             Self::NoLink => "Load the dummy kernel module, and check the agent's log",
         }
     }
@@ -115,15 +123,22 @@ pub struct VipHiding {
     /// The LBNodeAgent's `hidden` field.
     pub configured: Option<bool>,
     pub platform: Option<Platform>,
-    /// Set once a program has taken a local IPv4 VIP for this node's IP.
-    pub adoption: Option<HidingReason>,
-    pub calico: Ipv4Detection,
-    /// The uplinks that have no IPv4 address of the node, and that `first-found` doesn't skip.
-    pub unnumbered_links: BTreeSet<u32>,
-    /// The uplinks that have [`HidingObstacle::ArpIgnore`].
-    pub links_ignoring_arp: BTreeSet<u32>,
+    pub ipv4: FamilyHiding,
+    pub ipv6: FamilyHiding,
     /// Index of the link for hidden VIPs, if it has been set up.
     pub link: Option<u32>,
+}
+
+/// The part of [`VipHiding`] that differs between the IP families.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FamilyHiding {
+    /// Set once a program has taken a local VIP for this node's IP.
+    pub adoption: Option<HidingReason>,
+    pub calico: AddressDetection,
+    /// The uplinks on which `first-found` would take a VIP, whether or not Calico uses that method.
+    pub exposed_links: BTreeSet<u32>,
+    /// The uplinks that have [`HidingObstacle::ArpIgnore`] or [`HidingObstacle::NoLinkLocalAddress`].
+    pub unsuitable_links: BTreeSet<u32>,
 }
 
 /// Where a VIP is hidden, and why.
@@ -133,18 +148,25 @@ pub struct HiddenVip {
     pub reason: HidingReason,
 }
 
-/// The local IPv4 VIPs that a reason applies to.
+/// The local VIPs that a reason applies to.
 #[derive(Clone, Copy)]
 enum Selection {
     All,
     Below(IpAddr),
     OnLink(u32),
-    OnUnnumberedLinks,
+    OnExposedLinks,
 }
 
 impl VipHiding {
-    /// The reasons that apply to this node, in order of precedence.
-    fn rules(&self) -> impl Iterator<Item = (HidingReason, Selection)> {
+    pub const fn in_family(&self, family: Family) -> &FamilyHiding {
+        match family {
+            Family::V4 => &self.ipv4,
+            Family::V6 => &self.ipv6,
+        }
+    }
+
+    /// The reasons that apply to an IP family on this node, in order of precedence.
+    fn rules(&self, family: Family) -> impl Iterator<Item = (HidingReason, Selection)> {
         let by_platform = self.platform.map(|platform| match platform {
             Platform::SingleMicroK8s => (HidingReason::MicroK8s, Selection::All),
             Platform::Talos {
@@ -154,48 +176,76 @@ impl VipHiding {
             Platform::Talos { node_ip, .. } => (HidingReason::Talos, Selection::Below(node_ip)),
             Platform::K3s { uplink } => (HidingReason::K3s, Selection::OnLink(uplink)),
         });
-        let may_be_first_found = self.calico.is_first_found || self.calico.is_pending;
-        let by_calico = (may_be_first_found && !self.unnumbered_links.is_empty())
-            .then_some((HidingReason::CalicoFirstFound, Selection::OnUnnumberedLinks));
-        let by_adoption = self.adoption.map(|reason| (reason, Selection::All));
+        let FamilyHiding {
+            adoption,
+            calico,
+            exposed_links,
+            ..
+        } = self.in_family(family);
+        let by_calico = ((calico.is_first_found || calico.is_pending) && !exposed_links.is_empty())
+            .then_some((HidingReason::CalicoFirstFound, Selection::OnExposedLinks));
+        let by_adoption = adoption.map(|reason| (reason, Selection::All));
 
-        let rules = match self.configured {
-            Some(true) => [Some((HidingReason::Configured, Selection::All)), None, None],
-            Some(false) => [None; 3],
-            None => [by_adoption, by_platform, by_calico],
+        let rules = match (self.configured, family) {
+            (Some(false), _) => [None; 3],
+            (_, Family::V6) => [by_adoption, by_calico, None],
+            (Some(true), Family::V4) => [Some((HidingReason::Configured, Selection::All)), None, None],
+            (None, Family::V4) => [by_adoption, by_platform, by_calico],
         };
         rules.into_iter().flatten()
     }
 
-    /// The first reason to hide any VIP on this node.
-    pub fn node_reason(&self) -> Option<HidingReason> {
-        self.rules().map(|(reason, _)| reason).next()
+    /// The first reason to hide any VIP of an IP family on this node.
+    pub fn node_reason(&self, family: Family) -> Option<HidingReason> {
+        self.rules(family).map(|(reason, _)| reason).next()
     }
 
     /// Decides whether to hide a local VIP. `is_on_uplink` says whether the uplink has it now.
     pub fn hide(&self, vip: IpAddr, uplink: u32, is_on_uplink: bool) -> Option<HiddenVip> {
-        let (reason, _) = self.rules().find(|(_, selection)| match selection {
+        // The previous agent may have had an obstacle that this one hasn't read yet.
+        if is_on_uplink && self.in_family(Family::of(vip)).calico.is_pending {
+            return None;
+        }
+        self.hide_range(IpNet::from(vip).into(), uplink)
+    }
+
+    /// Whether the node hides every IPv6 VIP that it adds for an uplink, which makes it an anycast address.
+    pub fn hides_ipv6_on(&self, uplink: u32) -> bool {
+        self.hide_range(IpNet::V6(Ipv6Net::default()).into(), uplink).is_some()
+    }
+
+    /// Returns `None` unless all VIPs of a range are hidden.
+    fn hide_range(&self, range: AddressRange, uplink: u32) -> Option<HiddenVip> {
+        let family = range.family();
+        let (reason, _) = self.rules(family).find(|(_, selection)| match selection {
             Selection::All => true,
-            Selection::Below(node_ip) => vip < *node_ip,
+            Selection::Below(node_ip) => range.last() < *node_ip,
             Selection::OnLink(link) => *link == uplink,
-            Selection::OnUnnumberedLinks => self.unnumbered_links.contains(&uplink),
+            Selection::OnExposedLinks => self.in_family(family).exposed_links.contains(&uplink),
         })?;
 
-        // The previous agent may have had an obstacle that this one hasn't read yet.
-        let waits_for_calico = self.calico.is_pending && is_on_uplink;
-        if vip.is_ipv6() || waits_for_calico || self.obstacle(IpNet::from(vip).into(), uplink).is_some() {
+        if self.obstacle(range, uplink).is_some() {
             return None;
         }
         self.link.map(|link| HiddenVip { link, reason })
     }
 
-    /// Why some VIPs of an IPv4 range on `uplink` can't be hidden.
+    /// Why some VIPs of a range on `uplink` can't be hidden.
     pub fn obstacle(&self, range: AddressRange, uplink: u32) -> Option<HidingObstacle> {
-        let is_in_cidr = self.calico.cidrs.iter().any(|cidr| range.overlaps(&(*cidr).into()));
+        let FamilyHiding {
+            calico,
+            unsuitable_links,
+            ..
+        } = self.in_family(range.family());
+        let by_uplink = match range.family() {
+            Family::V4 => HidingObstacle::ArpIgnore,
+            Family::V6 => HidingObstacle::NoLinkLocalAddress,
+        };
+        let is_in_cidr = calico.cidrs.iter().any(|cidr| range.overlaps(&(*cidr).into()));
         [
-            (self.links_ignoring_arp.contains(&uplink), HidingObstacle::ArpIgnore),
-            (self.calico.sees_hidden_link || is_in_cidr, HidingObstacle::CalicoMethod),
-            (self.calico.is_unreadable, HidingObstacle::CalicoUnreadable),
+            (unsuitable_links.contains(&uplink), by_uplink),
+            (calico.sees_hidden_link || is_in_cidr, HidingObstacle::CalicoMethod),
+            (calico.is_unreadable, HidingObstacle::CalicoUnreadable),
             (self.link.is_none(), HidingObstacle::NoLink),
         ]
         .into_iter()

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use crate::placement::calico;
 use crate::placement::dummy_interface::DivertedFamilies;
 use crate::placement::eligibility::{Eligibility, Restriction, RestrictionReason, Scope, VipKind};
-use crate::placement::hiding::VipHiding;
+use crate::placement::hiding::{FamilyHiding, VipHiding};
 use crate::placement::kernel::{KernelAddress, KernelSnapshot, KernelVips, Link};
 
 #[derive(Clone, Debug, Default)]
@@ -158,20 +158,49 @@ impl NodeNetwork {
         assigned.map(|range| range.link).or_else(|| links.find(has_subnet))
     }
 
-    /// Keeps IPv4 VIPs off the links on which Calico's `first-found` would adopt them, unless they can be hidden.
+    /// Those of `subnets` in which this node's VIPs are anycast addresses.
+    pub fn anycast_subnets(&self, subnets: impl Iterator<Item = IpNet>) -> BTreeSet<IpNet> {
+        let is_hidden = |subnet: &IpNet| {
+            self.uplink_of(subnet.addr())
+                .is_some_and(|link| self.hiding.hides_ipv6_on(link))
+        };
+        subnets
+            .filter(|subnet| subnet.addr().is_ipv6() && is_hidden(subnet))
+            .collect()
+    }
+
+    /// Keeps VIPs off the links on which Calico's `first-found` would adopt them, unless they can be hidden.
+    ///
+    /// A range on a link without a node IP is released. The node's own IPv6 subnet isn't, because failure detection and
+    /// DSR need it, so the node only refuses new VIPs there.
     pub fn restrict_exposed_ranges(&self) -> Vec<Restriction> {
         let is_exposed = |range: &&GroupRange| {
-            let first = range.range.first();
-            self.hiding.calico.is_first_found
-                && first.is_ipv4()
-                && self.hiding.unnumbered_links.contains(&range.link)
-                && calico::is_searched_first(&self.kernel, range.link)
-                && self.hiding.hide(first, range.link, false).is_none()
+            let family = range.range.family();
+            let hiding = self.hiding.in_family(family);
+            hiding.calico.is_first_found
+                && !range.is_numbered
+                && hiding.exposed_links.contains(&range.link)
+                && calico::is_searched_first(&self.kernel, range.link, family)
+                && self.hiding.hide(range.range.first(), range.link, false).is_none()
         };
         let scope = |range: &GroupRange| Scope::Subnet(range.link, range.subnet);
         let exposed = self.assigned_ranges.iter().filter(is_exposed).map(scope);
         let release = |scope| Restriction::release(scope, RestrictionReason::CalicoFirstFound);
-        exposed.map(release).collect()
+        let mut restrictions: Vec<Restriction> = exposed.map(release).collect();
+
+        let FamilyHiding {
+            calico, exposed_links, ..
+        } = &self.hiding.ipv6;
+        let reason = if calico.is_first_found {
+            RestrictionReason::CalicoFirstFound
+        } else if calico.is_pending {
+            RestrictionReason::CalicoUnread
+        } else {
+            return restrictions;
+        };
+        let visible = exposed_links.iter().filter(|link| !self.hiding.hides_ipv6_on(**link));
+        restrictions.extend(visible.map(|link| Restriction::keep_only_ipv6(*link, reason)));
+        restrictions
     }
 
     /// Whether [`Self::restrict_exposed_ranges`] has released a range.

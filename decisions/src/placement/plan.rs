@@ -39,8 +39,8 @@ pub use group_index::{GroupIndex, NodeRanking};
 pub use group_links::GroupLinkSelector;
 use interfaces::LocalSubnets;
 pub use interfaces::{
-    ipv4_uplinks, local_macs, local_subnets, published_addresses, subnets_by_interface, unnumbered_subnets,
-    unused_interfaces,
+    local_macs, local_subnets, published_addresses, subnets_by_interface, unnumbered_subnets, unused_interfaces,
+    uplinks_in_family,
 };
 use ipnet::IpNet;
 pub use label_digests::LabelDigests;

@@ -72,7 +72,7 @@ pub(crate) async fn check_slaac_vlan(lab: &Lab, calico: Option<CniPlugin>) -> Re
 }
 
 /// Starts a Pod on each node, and returns their IPv6 addresses.
-async fn start_pods(lab: &Lab) -> Result<Vec<String>> {
+pub(crate) async fn start_pods(lab: &Lab) -> Result<Vec<String>> {
     let mut ips = Vec::new();
     for node in lab.nodes() {
         let metadata = json!({"name": node.ns, "labels": {"app": "web"}});
@@ -89,7 +89,12 @@ async fn start_pods(lab: &Lab) -> Result<Vec<String>> {
 }
 
 /// Changes Calico's IPv6 method, which must choose `addresses` for the nodes.
-async fn move_pod_network(lab: &Lab, calico: Option<CniPlugin>, method: &str, addresses: &[IpAddr]) -> Result<()> {
+pub(crate) async fn move_pod_network(
+    lab: &Lab,
+    calico: Option<CniPlugin>,
+    method: &str,
+    addresses: &[IpAddr],
+) -> Result<()> {
     let nodes = || lab.nodes().iter().zip(addresses);
     let Some(calico) = calico else {
         for (node, ip) in nodes() {
@@ -131,7 +136,7 @@ async fn move_pod_network(lab: &Lab, calico: Option<CniPlugin>, method: &str, ad
 }
 
 /// Waits until each node and its Pod reach all Pods.
-async fn wait_for_pod_network(lab: &Lab, pod_ips: &[String]) -> Result<()> {
+pub(crate) async fn wait_for_pod_network(lab: &Lab, pod_ips: &[String]) -> Result<()> {
     for client in lab
         .nodes()
         .iter()

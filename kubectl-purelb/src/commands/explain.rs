@@ -456,7 +456,7 @@ fn describe_announcement(view: &ClusterView<'_>, vip: &AssignedVip, has_split_br
 /// Says why the owner hides a VIP, or can't.
 fn add_hiding_fact(facts: &mut FactList, view: &ClusterView<'_>, vip: &AssignedVip) {
     let owner = vip.announcement.owner().and_then(|owner| view.agents.get(owner));
-    let Some(status) = owner.and_then(|owner| owner.status).filter(|_| vip.ip.is_ipv4()) else {
+    let Some(status) = owner.and_then(|owner| owner.status) else {
         return;
     };
     let ip = vip.ip;
@@ -466,7 +466,9 @@ fn add_hiding_fact(facts: &mut FactList, view: &ClusterView<'_>, vip: &AssignedV
     if let Some(reason) = entry.and_then(|entry| entry.hidden.as_deref()) {
         let cause = reason.parse().map_or(reason, |it: HidingReason| it.description());
         facts.add("hidden", format!("{ip} is on {HIDDEN_INTERFACE}, because {cause}"));
-    } else if let Some(obstacle) = entry.and(status.hiding.as_ref()).and_then(|it| it.obstacle.as_deref()) {
+    } else if let Some(obstacle) = entry.and(status.hiding.as_ref()).and_then(|it| it.obstacle.as_deref())
+        && ip.is_ipv4()
+    {
         let cause = obstacle.parse().map_or(obstacle, |it: HidingObstacle| it.description());
         facts.add("hidden", format!("{ip} can't be hidden, because {cause}"));
     }

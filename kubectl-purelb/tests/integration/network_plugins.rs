@@ -18,6 +18,8 @@ const OTHER_DUMMY: &str = "{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadat
 const VISIBLE_DUMMY: &str =
     "{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadata: {name: default, namespace: purelb},
     spec: {local: {dummyInterface: lb1}}}";
+const NO_HIDING: &str = "{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadata: {name: default, namespace: purelb},
+    spec: {local: {addressConfig: {localInterface: {hidden: false}}}}}";
 
 /// `variables` are those of calico-node, such as `IP=autodetect IP6=none`.
 fn with_calico(mut cluster: ClusterSnapshot, variables: &str) -> ClusterSnapshot {
@@ -40,7 +42,7 @@ fn has_code(cluster: &ClusterSnapshot, expected: &str) -> bool {
 
 #[test]
 fn calico_method_is_reported_if_it_can_choose_a_vip() {
-    let cases: [(&[&str], &str, bool); 16] = [
+    let cases: [(&[&str], &str, bool); 17] = [
         (&[ROUTED_GROUP], "IP=autodetect", false),
         (&[ROUTED_GROUP, VISIBLE_DUMMY], "IP=autodetect", true),
         (
@@ -82,7 +84,8 @@ fn calico_method_is_reported_if_it_can_choose_a_vip() {
         (&[ROUTED_GROUP], "IP=none IP6=autodetect", false),
         (&[ROUTED_GROUP, OTHER_DUMMY], "IP=autodetect", false),
         (&[], "IP=autodetect IP6=autodetect", false),
-        (&[IPV6_GROUP], "IP6=autodetect", true),
+        (&[IPV6_GROUP], "IP6=autodetect", false),
+        (&[IPV6_GROUP, NO_HIDING], "IP6=autodetect", true),
         (
             &[IPV6_GROUP],
             "IP6=autodetect IP6_AUTODETECTION_METHOD=interface=eth0",
@@ -155,7 +158,7 @@ fn routed_service_counts_once_and_calicos_peers_count_as_a_daemon() {
 }
 
 #[test]
-fn calico_default_is_reported_only_for_ipv6_before_the_installation() {
+fn calico_defaults_are_no_finding_before_the_installation() {
     let cluster = ClusterSnapshot {
         nodes: healthy_cluster().nodes,
         ..ClusterSnapshot::default()
@@ -163,16 +166,7 @@ fn calico_default_is_reported_only_for_ipv6_before_the_installation() {
     let cluster = with_calico(cluster, "IP=autodetect IP6=autodetect");
 
     let findings = preinstall_findings(&ClusterView::new(&cluster));
-    let [finding] = findings.as_slice() else {
-        panic!("{findings:?}");
-    };
-    assert_eq!(finding.code.name(), "PLB221");
-    assert!(
-        finding
-            .message
-            .contains("on Calico's interface. Set IP6_AUTODETECTION_METHOD=kubernetes-internal-ip"),
-        "{finding:?}"
-    );
+    assert!(findings.is_empty(), "{findings:?}");
 }
 
 #[test]

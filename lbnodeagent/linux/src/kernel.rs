@@ -9,6 +9,7 @@
 
 mod address_cache;
 mod address_changes;
+mod anycast;
 mod batch_socket;
 mod dummy_link;
 mod hidden_vips;

@@ -4,6 +4,8 @@
 
 extern crate lbnodeagent_linux as linux;
 
+#[path = "addresses/anycast.rs"]
+mod anycast;
 mod common;
 #[path = "addresses/hidden.rs"]
 mod hidden;

@@ -127,7 +127,7 @@ impl MemberHistory {
                 is_withdrawn: record.meta.is_leaving || record.meta.is_drained,
                 lacks_metadata: record.meta.generation == 0,
                 health: record.meta.health.clone(),
-                has_exited: record.has_exited,
+                has_exited: record.has_exited || (record.meta.keeps_addresses && record.departed_at.is_some()),
                 yields_vips: record.yields_vips(),
                 anycast_subnets: record.meta.anycast_subnets.clone(),
                 is_restarting: record.departed_at.is_some() && live_members.contains_key(name),

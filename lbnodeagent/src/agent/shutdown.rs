@@ -70,7 +70,8 @@ impl Agent {
     }
 
     /// Leaves all VIPs on this node for the next agent. The LBNode keeps listing them, so that their Services still
-    /// show this node as the owner.
+    /// show this node as the owner. Anycast VIPs are left to the peers, because the node can't answer for them without
+    /// an agent.
     async fn keep_addresses(&mut self, host: &mut impl HostOperations) {
         self.participation.announce_replacement(&mut self.effects);
         // Give the members time to receive the metadata before this agent leaves the gossip.
@@ -79,8 +80,12 @@ impl Agent {
 
         match host.snapshot().await {
             Ok(kernel) => {
-                let managed: Vec<KernelAddress> = kernel.managed_addresses().copied().collect();
-                retain_addresses(host, &managed, "a move would break connections").await;
+                let managed = kernel.managed_addresses();
+                let (anycast, others): (Vec<_>, Vec<_>) = managed.partition(|it| it.anycast_link.is_some());
+                retain_addresses(host, &others, "a move would break connections").await;
+                if !anycast.is_empty() {
+                    self.release_addresses(host, &kernel, &anycast, true).await;
+                }
             }
             Err(error) => tracing::warn!(%error, "the addresses on this node will not expire"),
         }

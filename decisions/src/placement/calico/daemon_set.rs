@@ -67,8 +67,8 @@ pub struct CalicoSettings {
     /// The method for each IP family in which Calico keeps detecting. A family is left out if one of its variables
     /// comes from another object.
     pub(super) methods: BTreeMap<Family, String>,
-    /// The method with which Calico may keep detecting the IPv4 address, even if `IP` comes from another object.
-    pub(super) possible_ipv4_method: PossibleMethod,
+    /// The method for each IP family in which Calico may keep detecting, even if `IP` or `IP6` comes from another object.
+    pub(super) possible_methods: BTreeMap<Family, PossibleMethod>,
     pub(super) node_selector: BTreeMap<String, String>,
     pub(super) is_in_system_namespace: bool,
     /// False if the backend comes from a `ConfigMap`, as in Calico's manifests. It could then be `none`.
@@ -77,10 +77,8 @@ pub struct CalicoSettings {
     pub(super) is_rolling_out: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum PossibleMethod {
-    #[default]
-    NoDetection,
     Known(String),
     /// The method comes from another object.
     Unreadable,
@@ -180,15 +178,15 @@ impl RawContainer {
         (self.variable(switch)? == "autodetect").then(|| method.to_owned())
     }
 
-    fn possible_method(&self, switch: &str, method: &str) -> PossibleMethod {
+    fn possible_method(&self, switch: &str, method: &str) -> Option<PossibleMethod> {
         if self.variable(switch).is_some_and(|value| value != "autodetect") {
-            return PossibleMethod::NoDetection;
+            return None;
         }
-        match self.variable(method) {
+        Some(match self.variable(method) {
             None => PossibleMethod::Unreadable,
             Some("") => PossibleMethod::Known(FIRST_FOUND.to_owned()),
             Some(method) => PossibleMethod::Known(method.to_owned()),
-        }
+        })
     }
 }
 
@@ -201,13 +199,13 @@ impl From<RawDaemonSet> for CalicoDaemonSet {
         // With the backend `none`, Calico only enforces policies, and never looks for the node IP.
         let backend = container.variable("CALICO_NETWORKING_BACKEND");
         let variables = DETECTION_VARIABLES.into_iter().filter(|_| backend != Some("none"));
-        let ipv4 = variables.clone().find(|(family, ..)| *family == Family::V4);
-        let possible_ipv4_method = ipv4.map(|(_, switch, name)| container.possible_method(switch, name));
+        let to_possible = |(family, switch, name)| Some((family, container.possible_method(switch, name)?));
+        let possible_methods = variables.clone().filter_map(to_possible).collect();
         let methods = variables.filter_map(|(family, switch, name)| Some((family, container.method(switch, name)?)));
 
         let settings = CalicoSettings {
             methods: methods.collect(),
-            possible_ipv4_method: possible_ipv4_method.unwrap_or_default(),
+            possible_methods,
             node_selector: pod.node_selector,
             is_in_system_namespace: SYSTEM_NAMESPACES.contains(&metadata.namespace.as_deref().unwrap_or_default()),
             is_backend_known: backend.is_some(),

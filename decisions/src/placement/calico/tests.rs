@@ -1,5 +1,5 @@
 use Family::{V4, V6};
-use RestrictionReason::{CalicoFirstFound, CalicoUnread};
+use RestrictionReason::CalicoUnread;
 use serde_json::{Value, json};
 
 use super::*;
@@ -43,7 +43,6 @@ struct Node {
     /// `10.9.0.0/16` or with `::9:` are VIPs.
     links: &'static str,
     previous: Option<&'static [Family]>,
-    has_local_vips: bool,
 }
 
 const NODE: Node = Node {
@@ -52,7 +51,6 @@ const NODE: Node = Node {
     peer_ips: "10.0.0.2 fd00::2",
     links: "kube-lb0",
     previous: None,
-    has_local_vips: true,
 };
 
 impl Node {
@@ -114,9 +112,7 @@ impl Node {
             labels: &[("kubernetes.io/os".to_owned(), "linux".to_owned())].into(),
             own_ips: &ips(self.own_ips),
             peer_ips: &ips(self.peer_ips),
-            peer_count: 1,
             kernel: &self.kernel(),
-            has_vips_in: &|_| self.has_local_vips,
         })
     }
 
@@ -155,7 +151,7 @@ fn only_first_found_diverts_a_family() {
     for (variables, expected) in cases {
         let decision = NODE.with(&settings(variables));
         assert_eq!(decision.diverted.new, families(expected), "{variables}");
-        assert_eq!(decision.restrictions.is_empty(), !expected.contains(&V6), "{variables}");
+        assert_eq!(decision.restrictions, [], "{variables}");
         assert!(decision.diverted.existing.is_empty() && !decision.has_unused_interface);
     }
 }
@@ -224,16 +220,12 @@ fn tenant_cannot_override_the_real_daemon_set() {
 #[test]
 fn only_calico_clusters_wait_for_the_first_read() {
     let routed = FAMILIES.map(|family| Restriction::keep_only_routed(family, CalicoUnread));
-    let local = [
-        Restriction::keep_only_ipv6(ETH0, CalicoUnread),
-        Restriction::release(Scope::Subnet(ETH0, "fd00::/64".parse().unwrap()), CalicoUnread),
-    ];
 
     for (node, expected) in [
         (NODE.ips("", ""), Vec::new()),
         (NODE.ips("10.0.0.1", ""), routed.to_vec()),
         (NODE.ips("", "10.0.0.2"), routed.to_vec()),
-        (NODE, [routed, local].concat()),
+        (NODE, routed.to_vec()),
     ] {
         assert_eq!(node.decide(CalicoRead::Pending).restrictions, expected, "{node:?}");
         assert_eq!(node.decide(CalicoRead::Failed), CalicoDecision::default());
@@ -309,33 +301,24 @@ fn first_found_lasts_until_the_new_method_has_rolled_out() {
 }
 
 #[test]
-fn local_ipv6_vips_stay_off_the_link_with_calicos_address() {
-    let two_nics = NODE.links("eth1=fd01::1/64 docker0=fd02::1/64");
-    let free_peer = NODE.ips("fd00::1", "10.0.0.2");
-    let no_vips = Node {
-        has_local_vips: false,
-        ..free_peer
-    };
-
-    for (node, link, released) in [
-        (NODE, ETH0, None),
-        (two_nics, ETH0, None),
-        (two_nics.ips("fd01::1", "fd01::2"), ETH0 + 1, None),
-        (two_nics.ips("", "fd01::2"), ETH0 + 1, None),
-        (free_peer, ETH0, Some("fd00::/64")),
-        (NODE.ips("fd00::1", "fd01::2"), ETH0, Some("fd00::/64")),
-        (free_peer.links("eth0=fd00::9:1/64"), ETH0, None),
-        (no_vips, ETH0, None),
+fn first_found_finds_ipv6_vips_on_its_own_link_and_on_newer_ones() {
+    for (links, own_ip, expected) in [
+        ("dmz", "fd00::1", [true, true]),
+        ("dmz=fd01::9:1/128", "fd01::9:1", [true, true]),
+        ("br-dmz", "fd00::1", [true, false]),
+        ("eth1=fd01::1/64 docker0=fd02::1/64", "fd01::1", [false, true]),
+        ("eth1=fd01::1/64", "fd00::1", [true, true]),
+        ("dmz eth1=fd01::1/64", "fd01::1", [false, false]),
+        ("dmz eth1=10.1.0.1/24", "10.1.0.1", [true, true]),
     ] {
-        let release = |net: &str| Restriction::release(Scope::Subnet(link, net.parse().unwrap()), CalicoFirstFound);
-        let mut expected = vec![Restriction::keep_only_ipv6(link, CalicoFirstFound)];
-        expected.extend(released.map(release));
-        assert_eq!(node.with(&settings(BOTH)).restrictions, expected, "{node:?}");
+        let kernel = NODE.links(links).kernel();
+        let is_exposed = |index| exposes_ipv6_vips(&kernel, kernel.link(index).unwrap(), &[own_ip.parse().unwrap()]);
+        assert_eq!([ETH0, ETH0 + 1].map(is_exposed), expected, "{links}, {own_ip}");
     }
 }
 
 /// Lists the properties of a detection.
-fn describe(detection: &Ipv4Detection) -> String {
+fn describe(detection: &AddressDetection) -> String {
     let flags = [
         (detection.is_pending, "pending"),
         (detection.is_unreadable, "unreadable"),
@@ -347,8 +330,8 @@ fn describe(detection: &Ipv4Detection) -> String {
     words.join(" ")
 }
 
-fn detect(node: Node, read: CalicoRead<'_>, previous: &Ipv4Detection) -> Ipv4Detection {
-    node.evaluate(read, |input| detect_ipv4(input, previous))
+fn detect(node: Node, read: CalicoRead<'_>, previous: &AddressDetection) -> AddressDetection {
+    node.evaluate(read, |input| detect_address(input, V4, previous))
 }
 
 #[test]
@@ -368,9 +351,35 @@ fn methods_that_can_find_a_hidden_vip_are_recognised() {
         ("IP=?", ""),
     ] {
         let set = settings(&format!("IP=autodetect {variables}"));
-        let detection = detect(NODE, CalicoRead::Done(vec![&set]), &Ipv4Detection::default());
+        let detection = detect(NODE, CalicoRead::Done(vec![&set]), &AddressDetection::default());
         assert_eq!(describe(&detection), expected, "{variables}");
     }
+}
+
+#[test]
+fn ipv6_has_its_own_method() {
+    let detect_ipv6 = |node: Node, read: CalicoRead<'_>| {
+        describe(&node.evaluate(read, |input| detect_address(input, V6, &AddressDetection::default())))
+    };
+    for (variables, expected) in [
+        ("IP=autodetect", ""),
+        (
+            "IP=autodetect IP_AUTODETECTION_METHOD=interface=.* IP6=autodetect",
+            "first-found",
+        ),
+        (
+            "IP=autodetect IP6=autodetect IP6_AUTODETECTION_METHOD=interface=.*",
+            "hidden-link",
+        ),
+        ("IP6=autodetect IP6_AUTODETECTION_METHOD=cidr=fd00::/64", "fd00::/64"),
+        ("IP6=autodetect IP6_AUTODETECTION_METHOD=?", "unreadable"),
+    ] {
+        let set = settings(variables);
+        assert_eq!(detect_ipv6(NODE, CalicoRead::Done(vec![&set])), expected, "{variables}");
+    }
+
+    assert_eq!(detect_ipv6(NODE, CalicoRead::Pending), "pending");
+    assert_eq!(detect_ipv6(NODE.ips("10.0.0.1", "10.0.0.2"), CalicoRead::Pending), "");
 }
 
 #[test]
@@ -383,14 +392,14 @@ fn method_is_unknown_only_in_a_calico_cluster() {
         (NODE.ips("", ""), CalicoRead::Pending, ""),
         (NODE.ips("", ""), CalicoRead::Failed, ""),
     ] {
-        assert_eq!(describe(&detect(node, read, &Ipv4Detection::default())), expected);
+        assert_eq!(describe(&detect(node, read, &AddressDetection::default())), expected);
     }
 }
 
 #[test]
 fn old_ipv4_method_counts_until_the_rollout_ends() {
     let old = settings("IP=autodetect IP_AUTODETECTION_METHOD=cidr=10.0.0.0/9");
-    let previous = detect(NODE, CalicoRead::Done(vec![&old]), &Ipv4Detection::default());
+    let previous = detect(NODE, CalicoRead::Done(vec![&old]), &AddressDetection::default());
     for (updated, expected) in [(1, "10.0.0.0/9"), (2, "")] {
         let mut manifest = manifest("kube-system", FIXED);
         manifest["status"]["updatedNumberScheduled"] = updated.into();
@@ -400,7 +409,7 @@ fn old_ipv4_method_counts_until_the_rollout_ends() {
 }
 
 #[test]
-fn first_found_finds_a_vip_only_on_a_newer_link_without_a_node_ip() {
+fn first_found_finds_an_ipv4_vip_only_on_a_newer_link_without_a_node_ip() {
     for (links, is_candidate, is_first) in [
         ("dmz=10.9.0.1/32", true, true),
         ("dmz=10.1.0.1/24", false, true),
@@ -410,7 +419,7 @@ fn first_found_finds_a_vip_only_on_a_newer_link_without_a_node_ip() {
     ] {
         let kernel = NODE.links(links).kernel();
         let link = kernel.link(ETH0 + 1).unwrap();
-        assert_eq!(is_unnumbered_candidate(&kernel, link), is_candidate, "{links}");
-        assert_eq!(is_searched_first(&kernel, link.index), is_first, "{links}");
+        assert_eq!(exposes_ipv4_vips(&kernel, link), is_candidate, "{links}");
+        assert_eq!(is_searched_first(&kernel, link.index, V4), is_first, "{links}");
     }
 }

@@ -18,15 +18,20 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// A node with the properties in `words`.
+/// A node with the properties in `words`. Those that end in 6 concern IPv6.
 fn node(words: &str) -> VipHiding {
     let mut hiding = VipHiding {
-        unnumbered_links: [VLAN].into(),
         link: Some(HIDDEN),
         ..VipHiding::default()
     };
+    hiding.ipv4.exposed_links = [VLAN].into();
+    hiding.ipv6.exposed_links = [ETH0].into();
     let node_ip = ip("10.0.0.11");
     for word in words.split_whitespace() {
+        let (word, family, cidr) = match word.strip_suffix('6') {
+            Some(word) => (word, &mut hiding.ipv6, "fd00::/64"),
+            None => (word, &mut hiding.ipv4, "10.0.0.128/25"),
+        };
         match word {
             "true" | "false" => hiding.configured = Some(word == "true"),
             "talos" | "control-plane" | "kubespan" => {
@@ -38,14 +43,14 @@ fn node(words: &str) -> VipHiding {
             }
             "k3s" => hiding.platform = Some(Platform::K3s { uplink: ETH0 }),
             "microk8s" => hiding.platform = Some(Platform::SingleMicroK8s),
-            "adopted" => hiding.adoption = Some(AdoptedByFlannel),
-            "first-found" => hiding.calico.is_first_found = true,
-            "pending" => hiding.calico.is_pending = true,
-            "unreadable" => hiding.calico.is_unreadable = true,
-            "interface" => hiding.calico.sees_hidden_link = true,
-            "cidr" => hiding.calico.cidrs = ["10.0.0.128/25".parse().unwrap()].into(),
-            "arp_ignore" => hiding.links_ignoring_arp = [ETH0].into(),
-            "no-vlan" => hiding.unnumbered_links.clear(),
+            "adopted" => family.adoption = Some(AdoptedByFlannel),
+            "first-found" => family.calico.is_first_found = true,
+            "pending" => family.calico.is_pending = true,
+            "unreadable" => family.calico.is_unreadable = true,
+            "interface" => family.calico.sees_hidden_link = true,
+            "cidr" => family.calico.cidrs = [cidr.parse().unwrap()].into(),
+            "arp_ignore" | "no-link-local" => family.unsuitable_links = [ETH0].into(),
+            "no-vlan" => family.exposed_links.clear(),
             "no-link" => hiding.link = None,
             _ => panic!("{word}"),
         }
@@ -75,16 +80,33 @@ fn vip_is_hidden_only_with_a_reason_and_without_an_obstacle() {
         ("true interface", [None; 4]),
         ("adopted unreadable", [None; 4]),
         ("microk8s no-link", [None; 4]),
+        ("first-found6", [None, None, None, Some(CalicoFirstFound)]),
+        ("first-found6 no-vlan6", [None; 4]),
+        ("adopted6 no-vlan6", [None, None, None, Some(AdoptedByFlannel)]),
+        (
+            "true first-found6 interface",
+            [None, None, None, Some(CalicoFirstFound)],
+        ),
+        ("false first-found6 adopted6", [None; 4]),
+        ("true adopted6 interface6", all(Configured)),
+        ("adopted6 cidr6", [None; 4]),
+        ("adopted6 unreadable6", [None; 4]),
+        ("first-found6 no-link-local6", [None; 4]),
     ] {
         let hidden = VIPS.map(|(vip, uplink)| node(words).hide(ip(vip), uplink, true));
         let expected = expected.map(|reason| reason.map(|reason| HiddenVip { link: HIDDEN, reason }));
         assert_eq!(hidden, expected, "{words}");
+        assert_eq!(node(words).hides_ipv6_on(ETH0), expected[3].is_some(), "{words}");
     }
 }
 
 #[test]
 fn no_vip_changes_its_link_while_calicos_method_is_being_read() {
-    for (words, vip, uplink) in [("pending talos", "10.0.0.5", ETH0), ("pending", "192.168.56.100", VLAN)] {
+    for (words, vip, uplink) in [
+        ("pending talos", "10.0.0.5", ETH0),
+        ("pending", "192.168.56.100", VLAN),
+        ("pending6", "fd00::5", ETH0),
+    ] {
         let is_hidden = |is_on_uplink| node(words).hide(ip(vip), uplink, is_on_uplink).is_some();
         assert_eq!([true, false].map(is_hidden), [false, true], "{words}");
     }
@@ -99,7 +121,8 @@ fn ordinary_node_has_no_reason() {
         "pending no-vlan",
         "false talos",
     ] {
-        assert_eq!(node(words).node_reason(), None, "{words}");
+        let reasons = [Family::V4, Family::V6].map(|family| node(words).node_reason(family));
+        assert_eq!(reasons, [None; 2], "{words}");
     }
 }
 

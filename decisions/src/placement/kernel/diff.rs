@@ -64,6 +64,8 @@ pub struct VipAddress {
     pub is_link_scoped: bool,
     /// Replaces an existing address that has another scope. The kernel can't change the scope in place.
     pub enforces_scope: bool,
+    /// The uplink on which a hidden IPv6 VIP is also an anycast address.
+    pub anycast_link: Option<u32>,
 }
 
 impl VipAddress {
@@ -79,6 +81,7 @@ impl VipAddress {
             no_prefix_route: ip.is_ipv6(),
             is_link_scoped: false,
             enforces_scope: false,
+            anycast_link: None,
         }
     }
 
@@ -91,14 +94,23 @@ impl VipAddress {
         }
     }
 
-    /// This IPv4 VIP as an address of the link for hidden VIPs.
+    /// This local VIP as an address of the link for hidden VIPs.
     #[must_use]
     pub const fn hidden_on(self, link: u32) -> Self {
-        Self {
-            link,
-            prefix_len: 32,
-            is_link_scoped: true,
-            ..self
+        match self.ip {
+            IpAddr::V4(_) => Self {
+                link,
+                prefix_len: 32,
+                is_link_scoped: true,
+                ..self
+            },
+            IpAddr::V6(_) => Self {
+                link,
+                prefix_len: 128,
+                no_prefix_route: true,
+                anycast_link: Some(self.link),
+                ..self
+            },
         }
     }
 
@@ -110,6 +122,7 @@ impl VipAddress {
             is_deprecated: address.is_deprecated,
             no_prefix_route: address.has_no_prefix_route,
             is_link_scoped: address.is_link_scoped,
+            anycast_link: address.anycast_link,
             ..Self::local(address.link, address.ip, address.prefix_len)
         }
     }
@@ -125,6 +138,7 @@ impl VipAddress {
             is_deprecated: self.is_deprecated,
             has_no_prefix_route: self.no_prefix_route,
             is_link_scoped: self.is_link_scoped,
+            anycast_link: self.anycast_link,
             ..KernelAddress::new(self.link, self.ip, self.prefix_len)
         }
     }
@@ -143,7 +157,7 @@ impl VipAddress {
         let same_deprecation = !self.ip.is_ipv6() || self.is_deprecated == actual.is_deprecated;
         let same_scope = !self.enforces_scope || self.is_link_scoped == actual.is_link_scoped;
         let same_prefix = self.prefix_len == actual.prefix_len && self.no_prefix_route == actual.has_no_prefix_route;
-        same_prefix && same_deprecation && same_scope
+        same_prefix && same_deprecation && same_scope && self.anycast_link == actual.anycast_link
     }
 
     /// Time until this VIP must be refreshed, or `None` if it never expires. `actual` is the kernel's address as it was
@@ -205,7 +219,8 @@ impl AddressChange {
 /// manage are left alone.
 ///
 /// Additions come first, then refreshes and replacements, then removals. A VIP that moves to another link is therefore
-/// never absent from the node. Within each of the three phases, changes are sorted by link and IP.
+/// never absent from the node, unless it becomes an anycast address. Within each of the three phases, changes are
+/// sorted by link and IP.
 pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelVips) -> Vec<AddressChange> {
     let wanted: BTreeMap<(u32, IpAddr), &VipAddress> = desired.iter().map(|vip| ((vip.link, vip.ip), vip)).collect();
     let key_of = |address: &KernelAddress| (address.link, address.ip);

@@ -129,6 +129,8 @@ pub struct KernelAddress {
     /// Whether this is an unmanaged IPv6 address that lacks `IFA_F_PERMANENT` or has `IFA_F_MANAGETEMPADDR`, as those
     /// from SLAAC and `DHCPv6` do. The lifetime alone doesn't tell, because a router can advertise an infinite one.
     pub is_dynamic: bool,
+    /// The uplink on which this process has joined the IP as an anycast address. See [`hiding`](crate::placement::hiding).
+    pub anycast_link: Option<u32>,
 }
 
 impl KernelAddress {
@@ -149,6 +151,7 @@ impl KernelAddress {
             has_no_prefix_route: false,
             is_link_scoped: false,
             is_dynamic: false,
+            anycast_link: None,
         }
     }
 

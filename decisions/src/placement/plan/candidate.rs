@@ -52,7 +52,7 @@ pub struct CandidateNode {
     pub advertises_all: bool,
     /// Gossip declared the node down, and its agent has since restarted but isn't taking part in elections yet.
     pub is_restarting: bool,
-    /// The node has departed, and a probe has shown that its agent has exited.
+    /// The node has departed, and its agent has announced its replacement, or a probe has shown that it has exited.
     pub has_exited: bool,
     /// Without an agent, the node stops answering for each VIP that a peer announces.
     pub yields_vips: bool,

@@ -277,11 +277,11 @@ pub(super) fn usable_interfaces<'a>(network: &'a NodeNetwork, config: &NodeConfi
     links
 }
 
-/// The links on which this node announces IPv4 VIPs, including those that are unusable for now.
-pub fn ipv4_uplinks<'a>(network: &'a NodeNetwork, config: &NodeConfig) -> BTreeMap<u32, &'a Link> {
-    let ranges = network.assigned_ranges.iter().filter(|it| it.subnet.addr().is_ipv4());
+/// The links on which this node announces an IP family's VIPs, including those that are unusable for now.
+pub fn uplinks_in_family<'a>(network: &'a NodeNetwork, config: &NodeConfig, family: Family) -> BTreeMap<u32, &'a Link> {
+    let ranges = network.assigned_ranges.iter().filter(|it| it.range.family() == family);
     let assigned = ranges.filter_map(|range| network.kernel.link(range.link));
-    let links = configured_interfaces(network, config, Family::V4)
+    let links = configured_interfaces(network, config, family)
         .into_iter()
         .chain(assigned);
     links.map(|link| (link.index, link)).collect()

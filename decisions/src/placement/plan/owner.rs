@@ -118,7 +118,9 @@ pub(super) fn place_local(
     // A released VIP stays in the kernel for a moment, but with `preempt: false` it no longer counts as held. Taking it
     // back is then a new takeover.
     let is_released = prefers_holder && !input.holders.local.vips.contains(&vip);
-    decide_placement(winner, access, is_in_kernel && !is_released)
+    // A hidden VIP that could stay only by moving into Calico's sight doesn't count as held either.
+    let is_exposed = ipv6_block.is_some() && subnets.has_hidden(vip);
+    decide_placement(winner, access, is_in_kernel && !is_released && !is_exposed)
 }
 
 /// Whether another load balancer has announced the VIP so far, and this node hasn't added it yet.

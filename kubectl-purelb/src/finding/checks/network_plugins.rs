@@ -8,6 +8,7 @@ use crds::problem::{NodeProblem, ProblemReason};
 use crds::servicegroup::Group;
 use crds::{AddressRange, Announce, Family, Pool};
 use decisions::allocation::cluster_addresses::from_node;
+use decisions::placement::hiding::HidingObstacle;
 use decisions::placement::node_identity::{IdentityProgram, annotated_identities};
 use ipnet::IpNet;
 use kube::ResourceExt;
@@ -59,19 +60,23 @@ fn check_calico_detection(view: &ClusterView<'_>, detection: &CalicoDetection) -
     exposed.retain(|name| *name != DUMMY_INTERFACE || !detection.is_first_found());
     let routed_interface = exposed.iter().find(|name| detection.considers_interface(name));
 
-    let candidate = match routed_interface.filter(|_| may_have_addresses(view, family, Announce::Remote)) {
-        Some(interface) => format!("a routed address on {interface}"),
-        None if detection.considers_local_addresses() && may_have_addresses(view, family, Announce::Local) => {
-            "a local address of a Service".to_owned()
+    let has_local_vips = detection.considers_local_addresses() && may_have_addresses(view, family, Announce::Local);
+    let is_hiding_off = view.agents.values().any(|agent| agent.hidden_setting() == Some(false));
+    let (candidate, effect) = match routed_interface.filter(|_| may_have_addresses(view, family, Announce::Remote)) {
+        Some(interface) => (
+            format!("a routed address on {interface}"),
+            "That breaks the Pod network",
+        ),
+        None if has_local_vips && !detection.is_first_found() => {
+            ("a local address of a Service".to_owned(), "That breaks the Pod network")
         }
+        None if has_local_vips && is_hiding_off => (
+            "a local address of a Service".to_owned(),
+            "With hidden: false, the agents therefore don't announce such addresses on Calico's interface",
+        ),
         None => return None,
     };
 
-    let effect = if exposed.is_empty() {
-        "The agents therefore don't announce such addresses on Calico's interface"
-    } else {
-        "That breaks the Pod network"
-    };
     let message = format!(
         "Calico detects each node's {family} address by the method {}, and can choose {candidate}. {effect}. {}",
         detection.method,
@@ -120,9 +125,9 @@ fn check_calico_cidrs(view: &ClusterView<'_>, detection: &CalicoDetection) -> Op
     Some(PLB221.finding(Subject::object("DaemonSet", &detection.daemonset), message))
 }
 
-/// Finds an IPv4 subnet that a node leaves unused, because `first-found` would adopt its VIPs and they can't be hidden.
+/// Finds a subnet that a node leaves unused, because `first-found` would adopt its VIPs and they can't be hidden.
 fn check_calico_links(view: &ClusterView<'_>, detection: &CalicoDetection) -> Option<Finding> {
-    if detection.family != Family::V4 || !detection.is_first_found() {
+    if !detection.is_first_found() {
         return None;
     }
     let has_adoption = |agent: &AgentView<'_>| {
@@ -133,14 +138,24 @@ fn check_calico_links(view: &ClusterView<'_>, detection: &CalicoDetection) -> Op
             .map(NodeProblem::known_reason);
         reasons.any(|reason| matches!(reason, Some(ProblemReason::Calico | ProblemReason::NodeAddress)))
     };
-    let agents = view.active_agents().filter(|(_, agent)| !has_adoption(agent));
-    let mut subnets = agents.flat_map(|(_, agent)| agent.withheld_subnets());
+    let mut agents = view.active_agents().filter(|(_, agent)| !has_adoption(agent));
+    let family = detection.family;
+    let (agent, subnet) = agents.find_map(|(_, agent)| {
+        let subnet = agent
+            .withheld_subnets()
+            .find(|subnet| Family::of(subnet.addr()) == family)?;
+        Some((agent, subnet))
+    })?;
 
+    let obstacle = agent
+        .status
+        .and_then(|status| status.hiding.as_ref()?.obstacle.as_ref()?.parse().ok());
+    let cause = obstacle.map(|obstacle: HidingObstacle| format!(" ({})", obstacle.description()));
     let message = format!(
-        "Calico detects each node's IPv4 address by the method first-found, and would choose a VIP in {}, whose \
-         interface has no node IP. The agents can't hide these VIPs, so they don't announce them. {}",
-        subnets.find(|subnet| subnet.addr().is_ipv4())?,
-        IdentityProgram::Calico.advice(Family::V4)
+        "Calico detects each node's {family} address by the method first-found, and would choose a VIP in {subnet}, whose \
+         interface has no node IP. The agents can't hide these VIPs{}, so they don't announce them. {}",
+        cause.unwrap_or_default(),
+        IdentityProgram::Calico.advice(family)
     );
     Some(PLB221.finding(Subject::object("DaemonSet", &detection.daemonset), message))
 }

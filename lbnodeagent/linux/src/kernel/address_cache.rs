@@ -79,7 +79,12 @@ impl AddressCache {
             return false;
         }
 
+        // A notification doesn't say whether the IP is also an anycast address.
         let cached = state.addresses.get(&(address.ip, address.link));
+        let cached = cached.map(|vip| VipAddress {
+            anycast_link: None,
+            ..*vip
+        });
         address.is_dad_failed || !address.is_managed || cached.is_none_or(|vip| !vip.is_satisfied_by(address))
     }
 

@@ -49,14 +49,22 @@ pub struct AddressChangeResult {
 impl KernelClient {
     /// Applies the changes in batches: first all additions, then refreshes, replacements and removals. A failed change
     /// doesn't block the others. Within each group, the results are in the same order as the changes.
+    ///
+    /// A VIP that becomes an anycast address is removed from its old link first, because the kernel requires that.
     pub async fn apply(&self, changes: &[AddressChange]) -> Vec<AddressChangeResult> {
-        let mut applied = self.apply_additions(changes);
-
+        let new_anycast = changes.iter().filter_map(|change| match change {
+            AddressChange::Add(vip) => vip.anycast_link.map(|_| vip.ip),
+            _ => None,
+        });
+        let new_anycast: BTreeSet<IpAddr> = new_anycast.collect();
         let removals = changes.iter().filter_map(|change| match *change {
             AddressChange::Remove { link, ip, prefix_len } => Some((link, ip, prefix_len)),
             _ => None,
         });
-        let removals: Vec<_> = removals.collect();
+        let (early_removals, removals): (Vec<_>, Vec<_>) = removals.partition(|(_, ip, _)| new_anycast.contains(ip));
+
+        let mut applied = self.apply_removals(&early_removals);
+        applied.extend(self.apply_additions(changes));
         if let Err(error) = self.protect_secondaries(changes) {
             tracing::warn!(%error, "cannot list the addresses that the kernel would remove together with a VIP");
         }
@@ -83,12 +91,7 @@ impl KernelClient {
         }
 
         self.update_source_routes(&applied, &removals);
-        let results = self.request_removals(&removals);
-        let removed = removals.into_iter().zip(results);
-        applied.extend(removed.map(|((link, ip, prefix_len), result)| AddressChangeResult {
-            change: AddressChange::Remove { link, ip, prefix_len },
-            result: result.map(|()| None),
-        }));
+        applied.extend(self.apply_removals(&removals));
 
         self.correct_changed_vips(changes).await;
         applied
@@ -136,12 +139,22 @@ impl KernelClient {
         applied.collect()
     }
 
-    /// Replaces a managed address. An IPv6 address with an unchanged prefix length is updated in place. If an IPv4
-    /// prefix length changes, the new address is added before the old one is removed, because IPv4 allows both at once.
-    /// In all other cases, the old address must be removed first.
+    fn apply_removals(&self, removals: &[(u32, IpAddr, u8)]) -> Vec<AddressChangeResult> {
+        let removed = removals.iter().zip(self.request_removals(removals));
+        let applied = removed.map(|(&(link, ip, prefix_len), result)| AddressChangeResult {
+            change: AddressChange::Remove { link, ip, prefix_len },
+            result: result.map(|()| None),
+        });
+        applied.collect()
+    }
+
+    /// Replaces a managed address. An IPv6 address with an unchanged prefix length and anycast link is updated in place.
+    /// If an IPv4 prefix length changes, the new address is added before the old one is removed, because IPv4 allows
+    /// both at once. In all other cases, the old address must be removed first.
     fn replace_address(&self, old_prefix_len: u8, new: &VipAddress) -> Result<(), KernelError> {
         let same_prefix = old_prefix_len == new.prefix_len;
-        if new.ip.is_ipv6() && same_prefix {
+        let same_anycast_link = self.lock_anycast().uplink_of(new.link, new.ip) == new.anycast_link;
+        if new.ip.is_ipv6() && same_prefix && same_anycast_link {
             self.request_add(new, true)
         } else if new.ip.is_ipv4() && !same_prefix {
             ignore_errnos(self.request_add(new, false), &[Errno::EEXIST])?;
@@ -235,6 +248,24 @@ impl KernelClient {
     /// Adds addresses, or updates existing ones if `in_place` is set. Returns one result per address, in the same
     /// order.
     fn request_additions(&self, vips: &[VipAddress], in_place: bool) -> Vec<Result<(), KernelError>> {
+        let joins: Vec<_> = vips.iter().map(|vip| self.join_anycast(vip)).collect();
+        let ready = vips.iter().zip(&joins).filter(|(_, join)| join.is_ok());
+        let ready: Vec<VipAddress> = ready.map(|(vip, _)| *vip).collect();
+        let mut additions = self.send_additions(&ready, in_place).into_iter();
+
+        let results = vips.iter().zip(joins).map(|(vip, join)| {
+            let is_newly_joined = join?;
+            let result = additions.next().unwrap_or(Ok(()));
+            if !is_newly_joined {
+                return result;
+            }
+            let result = result.and_then(|()| self.remove_anycast_route(vip));
+            result.inspect_err(|_| self.lock_anycast().leave(vip.link, vip.ip))
+        });
+        results.collect()
+    }
+
+    fn send_additions(&self, vips: &[VipAddress], in_place: bool) -> Vec<Result<(), KernelError>> {
         // Update the cache first, because the kernel sends its notifications before it responds to the request.
         let cached: Vec<_> = vips.iter().map(|vip| self.cache.add(vip)).collect();
 
@@ -274,7 +305,9 @@ impl KernelClient {
                 let operation = format_args!("remove {ip}/{prefix_len} from link {link}");
                 let result = result.map_err(|reason| KernelError::refused(operation, reason));
                 let result = ignore_errnos(result, &NOT_FOUND_ERRNOS);
-                if result.is_err() && cached.is_some() {
+                if result.is_ok() {
+                    self.lock_anycast().leave(*link, *ip);
+                } else if cached.is_some() {
                     self.cache.restore(*link, *ip, cached);
                 }
                 result

@@ -1,4 +1,4 @@
-//! Manages the link for hidden VIPs, and their *source routes*.
+//! Manages the link for hidden VIPs, and the *source routes* of those in IPv4.
 //!
 //! A source route precedes the kernel's own `local` route for a VIP, and makes the node IP the source of the node's own
 //! connections to that VIP. It also keeps the VIP local, so it must never outlive the address for long. The kernel
@@ -78,7 +78,7 @@ impl KernelClient {
             _ => None,
         });
         self.add_source_routes(*link, source_routes(sources, added).iter());
-        let removed = removals.iter().filter(|(index, ..)| index == link);
+        let removed = removals.iter().filter(|(index, vip, _)| index == link && vip.is_ipv4());
         self.remove_source_routes(*link, removed.map(|(_, vip, _)| (*vip, None)));
     }
 

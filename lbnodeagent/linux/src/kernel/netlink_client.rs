@@ -19,6 +19,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 
 use super::address_cache::AddressCache;
+use super::anycast::AnycastAddresses;
 use super::batch_socket::BatchSocket;
 use super::link_tracker::{LinkTracker, Scan};
 use super::notifications::{NotificationSocket, WatchedRoutes};
@@ -106,6 +107,7 @@ pub struct KernelClient {
     /// The index of the link for hidden VIPs and their source IPs, as of the last call to
     /// [`KernelClient::correct_hidden_vips`]. `None` if there was no such link.
     pub(super) hidden_sources: std::sync::Mutex<Option<(u32, OwnSources)>>,
+    pub(super) anycast: std::sync::Mutex<AnycastAddresses>,
     listener: JoinHandle<()>,
 }
 
@@ -153,6 +155,7 @@ impl KernelClient {
             calico_dummy_index: AtomicU32::default(),
             has_restricted_arp: AtomicBool::default(),
             hidden_sources: std::sync::Mutex::default(),
+            anycast: std::sync::Mutex::default(),
             listener,
         })
     }
@@ -188,6 +191,7 @@ impl KernelClient {
             None => self.scan(&mut tracker).await?,
         };
 
+        self.lock_anycast().reconcile(&mut snapshot.addresses);
         self.cache.replace_all(&snapshot.addresses);
         snapshot.misrouted_subnets = self.find_misrouted_subnets(&snapshot);
         Ok(snapshot)

@@ -12,20 +12,16 @@ use daemon::{ApiError, WatchStatus};
 use dataplane::return_routing::CalicoAddresses;
 use decisions::Uptime;
 use decisions::placement::calico::{
-    self, CalicoDaemonSet, CalicoDecision, CalicoInput, CalicoRead, CalicoSettings, Ipv4Detection,
+    self, AddressDetection, CalicoDaemonSet, CalicoDecision, CalicoInput, CalicoRead, CalicoSettings,
 };
 use decisions::placement::config::NodeConfig;
-use decisions::placement::eligibility::{RestrictionEffect, RestrictionReason};
 use decisions::placement::node_identity::IdentityProgram;
-use decisions::placement::plan::{Placement, ReconcileScope, UnannouncedReason};
-use ipnet::IpNet;
 use kube::runtime::watcher;
 use linux::kernel::KernelSnapshot;
 
 use crate::agent::context::Context;
 use crate::agent::effect::Effect;
-use crate::agent::effect_queue::{EffectQueue, RETRY_DELAY};
-use crate::agent::vips::planner::PlacementDecision;
+use crate::agent::effect_queue::EffectQueue;
 
 /// How long the first read may take, including its retries. A denial ends it at once.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -39,7 +35,8 @@ pub(crate) struct CalicoGuard {
     /// When the agent stops waiting for the first read. `None` until the watch has started.
     read_deadline: Option<Uptime>,
     decision: CalicoDecision,
-    ipv4: Ipv4Detection,
+    ipv4: AddressDetection,
+    ipv6: AddressDetection,
 }
 
 impl CalicoGuard {
@@ -53,8 +50,8 @@ impl CalicoGuard {
         }
     }
 
-    /// Whether the agent should wait for the first read before it joins the elections. It would otherwise leave out the
-    /// IPv6 subnet that Calico uses, and its peers would reset the connections that this node serves there.
+    /// Whether the agent should wait for the first read before it joins the elections. It would otherwise hide new
+    /// IPv6 VIPs as a precaution, even if Calico's method is harmless.
     pub(crate) fn delays_joining(&self, ctx: &Context, effects: &mut EffectQueue) -> bool {
         let has_ipv6 = calico_ips(ctx, ctx.node_name()).any(|ip| ip.is_ipv6());
         let until = self.join_deadline(ctx.now.uptime).filter(|_| has_ipv6);
@@ -113,13 +110,6 @@ impl CalicoGuard {
             (false, true) => CalicoRead::Done(self.settings().collect()),
         };
 
-        let services = ctx.cluster.managed_services();
-        let has_vips_in = |net: IpNet| {
-            services
-                .vips_from(net.network())
-                .next()
-                .is_some_and(|vip| net.contains(&vip))
-        };
         let own_ips: Vec<IpAddr> = calico_ips(ctx, ctx.node_name()).collect();
         let peer_ips: Vec<IpAddr> = ctx.peers.keys().flat_map(|name| calico_ips(ctx, name)).collect();
         let input = CalicoInput {
@@ -129,12 +119,11 @@ impl CalicoGuard {
             labels: ctx.cluster.local_labels(),
             own_ips: &own_ips,
             peer_ips: &peer_ips,
-            peer_count: ctx.peers.len(),
             kernel,
-            has_vips_in: &has_vips_in,
         };
         let decision = calico::avoid_adoption(&input);
-        self.ipv4 = calico::detect_ipv4(&input, &self.ipv4);
+        let detect = |family| calico::detect_address(&input, family, self.detection(family));
+        (self.ipv4, self.ipv6) = (detect(Family::V4), detect(Family::V6));
 
         let is_replaced = self.uses_interface() && !config.is_dummy(CALICO_DUMMY_INTERFACE);
         if decision.has_unused_interface || is_replaced {
@@ -154,8 +143,11 @@ impl CalicoGuard {
         &self.decision
     }
 
-    pub(crate) const fn ipv4_detection(&self) -> &Ipv4Detection {
-        &self.ipv4
+    pub(crate) const fn detection(&self, family: Family) -> &AddressDetection {
+        match family {
+            Family::V4 => &self.ipv4,
+            Family::V6 => &self.ipv6,
+        }
     }
 
     /// The IP families that Calico is known to detect with `first-found`.
@@ -176,16 +168,6 @@ impl CalicoGuard {
     }
 }
 
-/// Requests a full sync if this node has just refused a local VIP, because it may have to leave that VIP's subnet to the
-/// other nodes.
-pub(crate) fn review_refusals(ctx: &Context, decision: &PlacementDecision, effects: &mut EffectQueue) {
-    let refused = UnannouncedReason::Restricted(RestrictionEffect::KeepOnly, RestrictionReason::CalicoFirstFound);
-    let mut placements = decision.plan.placements.values();
-    if decision.scope != ReconcileScope::All && placements.any(|it| *it == Placement::Unannounced(refused)) {
-        effects.requeue_all(ctx.now.uptime + RETRY_DELAY);
-    }
-}
-
 /// Returns the IPv6 addresses that Calico has recorded on all Nodes.
 pub(crate) fn ipv6_addresses(ctx: &Context) -> CalicoAddresses {
     let peers = ctx.peers.keys().flat_map(|name| calico_ips(ctx, name));
@@ -196,7 +178,7 @@ pub(crate) fn ipv6_addresses(ctx: &Context) -> CalicoAddresses {
 }
 
 /// Returns the addresses that Calico has recorded on a Node.
-fn calico_ips<'a>(ctx: &'a Context, node: &str) -> impl Iterator<Item = IpAddr> + use<'a> {
+pub(crate) fn calico_ips<'a>(ctx: &'a Context, node: &str) -> impl Iterator<Item = IpAddr> + use<'a> {
     let ips = ctx.cluster.node(node).into_iter().flat_map(|node| &node.plugin_ips);
     ips.filter_map(|(program, ip)| (*program == IdentityProgram::Calico).then_some(*ip))
 }

@@ -2,7 +2,7 @@
 //! other nodes.
 //!
 //! Calico and the kubelet keep re-detecting the node IP, so they would just pick another VIP if only that one were
-//! removed. If it is a local IPv4 VIP, [`hiding_guard`](super::hiding_guard) hides them all. Otherwise, or if that
+//! removed. If it is a local VIP, [`hiding_guard`](super::hiding_guard) hides all in its family. Otherwise, or if that
 //! fails, the node stops holding all VIPs of the same kind (local or routed) and IP family. The Node object doesn't show
 //! when the program's configuration has been fixed, so the restriction lasts until the agent restarts. Flannel only
 //! detects the node IP at startup, so no VIPs are withheld for it.
@@ -191,11 +191,13 @@ impl IdentityGuard {
     }
 }
 
-/// Returns a program that is using a local IPv4 VIP as this node's IP.
-pub(crate) fn find_local_adopter(ctx: &Context, network: &NodeNetwork) -> Option<IdentityProgram> {
-    let mut taken = find_taken_vips(ctx, &network.kernel).into_iter();
-    let (program, _) = taken.find(|(_, ip)| ip.is_ipv4() && vip_kind(network, *ip) == VipKind::Local)?;
-    Some(program)
+/// Returns a program that is using a local VIP as this node's IP, and from which the node should hide an IP family's
+/// VIPs. An IPv6 VIP counts only if the alternative is to withhold them.
+pub(crate) fn find_local_adopter(ctx: &Context, network: &NodeNetwork, family: Family) -> Option<IdentityProgram> {
+    let taken = find_taken_vips(ctx, &network.kernel).into_iter();
+    let local = taken.filter(|(_, ip)| Family::of(*ip) == family && vip_kind(network, *ip) == VipKind::Local);
+    let mut programs = local.map(|(program, _)| program);
+    programs.find(|program| family == Family::V4 || should_withhold(ctx, *program))
 }
 
 /// Whether this node hides a VIP, or keeps its range off the link on which Calico has found it.

@@ -156,6 +156,7 @@ fn with_restrictions(mut meta: NodeMeta, eligibility: &Eligibility) -> NodeMeta 
         meta.macs.clear();
         meta.unnumbered_subnets.clear();
         meta.unnumbered_macs.clear();
+        meta.anycast_subnets.clear();
     }
     meta
 }
@@ -260,7 +261,7 @@ impl ElectionParticipation {
 
     /// Tells the failure detector to start answering probes if `is_answering` is set. Peers release VIPs to an agent
     /// that answers them. An agent therefore only answers once it takes part in elections, or if its node still has the
-    /// previous agent's VIPs.
+    /// previous agent's VIPs and has yielded none of them.
     pub(crate) fn set_answering(&mut self, is_answering: bool, effects: &mut EffectQueue) {
         if self.is_answering.replace(is_answering) != Some(true) && is_answering {
             effects.push(Effect::AnswerProbes);
@@ -303,6 +304,7 @@ impl ElectionParticipation {
         let unrestricted = NodeMeta {
             macs: plan::local_macs(kernel, &subnets),
             subnets: subnets.clone(),
+            anycast_subnets: network.anycast_subnets(subnets.iter().chain(unnumbered.keys()).copied()),
             unnumbered_macs: unnumbered.values().filter_map(|link| link.mac).collect(),
             unnumbered_subnets: unnumbered.into_keys().collect(),
             is_drained: false,

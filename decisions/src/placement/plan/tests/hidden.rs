@@ -69,9 +69,9 @@ fn range_is_kept_from_calico_only_if_it_cannot_be_hidden() {
             is_numbered: false,
             gateway: None,
         }];
-        network.hiding.calico.is_first_found = is_first_found;
-        network.hiding.unnumbered_links.insert(VLAN);
-        network.hiding.links_ignoring_arp.extend(ignores_arp.then_some(VLAN));
+        network.hiding.ipv4.calico.is_first_found = is_first_found;
+        network.hiding.ipv4.exposed_links.insert(VLAN);
+        network.hiding.ipv4.unsuitable_links.extend(ignores_arp.then_some(VLAN));
         let exposed = network.restrict_exposed_ranges();
         network.eligibility.extend(exposed);
 
@@ -82,5 +82,26 @@ fn range_is_kept_from_calico_only_if_it_cannot_be_hidden() {
             is_withheld
         );
         assert_eq!(cluster.describe("v1", VIP), "local 10.31.188.64/16 eth0");
+    }
+}
+
+#[test]
+fn ipv6_vip_in_calicos_sight_is_an_anycast_address_or_unannounced() {
+    const VIP6: &str = "fd00::64";
+    let anycast = VipAddress::local(2, ip(VIP6), 128).hidden_on(HIDDEN);
+
+    for (configured, expected) in [(None, Some((HIDDEN, Some(2)))), (Some(false), None)] {
+        let mut cluster = hiding_cluster();
+        cluster.candidates.retain(|name, _| name == WORKER_11);
+        let network = &mut cluster.network;
+        network.hiding.configured = configured;
+        network.hiding.ipv6.calico.is_first_found = true;
+        network.hiding.ipv6.exposed_links.insert(2);
+        network.vips = vec![anycast.to_kernel_address()].into();
+        let exposed = network.restrict_exposed_ranges();
+        network.eligibility.extend(exposed);
+
+        let address = cluster.place("", VIP6).announced().map(InterfaceVip::kernel_address);
+        assert_eq!(address.map(|it| (it.link, it.anycast_link)), expected);
     }
 }
