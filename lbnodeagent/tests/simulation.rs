@@ -39,6 +39,7 @@ mod simulation {
     mod api_election;
     mod api_outages;
     mod arp_handling;
+    mod cilium;
     mod detector_scale;
     mod election_inputs;
     mod failures;

@@ -382,6 +382,31 @@ fn dummy_link_is_created_and_removed() {
     });
 }
 
+/// On a kernel without dummy links, the first link is already a veth pair. `make old-kernel` has the real driver.
+#[test]
+fn veth_pair_replaces_a_dummy_link_and_is_kept() {
+    in_namespace(async || {
+        let kernel = KernelClient::connect().unwrap();
+        let before = kernel.snapshot().await.unwrap().links.len();
+        let first = kernel.ensure_dummy("kube-lb0").unwrap();
+        println!("kube-lb0 starts as {:?}", first.kind);
+
+        let pair = kernel.ensure_veth_pair("kube-lb0").unwrap();
+        assert_eq!(pair.kind, DummyKind::VethPair);
+        assert_eq!(pair.is_new, first.kind == DummyKind::Dummy);
+        let snapshot = kernel.snapshot().await.unwrap();
+        let link = snapshot.link(pair.index).unwrap();
+        assert!(link.is_running() && link.is_noarp && link.kind == "veth", "{link:?}");
+
+        // A restarted agent keeps the link, and so does an older release.
+        assert_eq!(kernel.ensure_veth_pair("kube-lb0").unwrap().index, pair.index);
+        assert_eq!(kernel.ensure_dummy("kube-lb0").unwrap().index, pair.index);
+
+        kernel.remove_dummy("kube-lb0").unwrap();
+        assert_eq!(kernel.snapshot().await.unwrap().links.len(), before);
+    });
+}
+
 #[test]
 fn link_of_the_node_is_not_removed_as_a_dummy() {
     in_namespace(async || {

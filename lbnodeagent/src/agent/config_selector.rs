@@ -5,15 +5,16 @@ use std::net::IpAddr;
 use crds::LBNodeAgent;
 use crds::event::Notice;
 use crds::lbnodeagent::{CALICO_DUMMY_INTERFACE, DUMMY_INTERFACE, HIDDEN_INTERFACE, LocalConfig};
-use crds::problem::NodeProblem;
-use dataplane::kube_proxy::CILIUM_INTERFACE;
+use crds::problem::{NodeProblem, ProblemReason};
+use dataplane::kube_proxy::{CILIUM_INTERFACE, has_cilium};
 use decisions::lbnodeagents::namespaced_name;
 use decisions::placement::config::{self, ConfigError, NodeConfig};
-use decisions::placement::dummy_interface::dummy_interfaces;
+use decisions::placement::dummy_interface::{dummy_interfaces, needs_veth_pair};
 use decisions::placement::kernel::IPVS_INTERFACE;
 use decisions::placement::node_network::{GroupRange, NodeNetwork, Uplinks};
+use decisions::placement::node_problem::ServiceProxy;
 use decisions::placement::plan::{GroupLinkSelector, UplinkHistory};
-use linux::kernel::{DummyKind, DummyLink, KernelSnapshot, Link, LinkSelection};
+use linux::kernel::{DummyLink, KernelSnapshot, Link, LinkSelection};
 
 use super::context::Context;
 use super::effect::Effect;
@@ -34,6 +35,8 @@ pub(crate) struct ConfigSelector {
     group_links: GroupLinkSelector,
     dummy_name: Option<String>,
     link_selection: Option<LinkSelection>,
+    /// Whether the previous full sync found no Cilium on the node.
+    lacked_cilium: bool,
 }
 
 impl ConfigSelector {
@@ -213,6 +216,31 @@ impl ConfigSelector {
             && self.dummy_link(kernel).is_some_and(|link| link.is_up)
     }
 
+    /// Notes whether the node has Cilium, and returns whether the dummy interface must now become a veth pair.
+    pub(crate) fn review_dummy_kind(&mut self, config: &NodeConfig, kernel: &KernelSnapshot) -> bool {
+        let lacked_cilium = std::mem::replace(&mut self.lacked_cilium, !has_cilium(kernel));
+        has_cilium(kernel) && needs_veth_pair(kernel, &config.dummy_interface, lacked_cilium)
+    }
+
+    /// Reports a dummy link that only its VIPs keep from being replaced, because Cilium serves node ports on one of them.
+    pub(crate) fn node_port_problem(
+        &self,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
+        proxy: ServiceProxy,
+    ) -> Option<NodeProblem> {
+        let link = self.dummy_link(kernel)?;
+        if proxy != ServiceProxy::Cilium || !needs_veth_pair(kernel, &link.name, true) {
+            return None;
+        }
+        Some(ProblemReason::OpenPorts.with_message(format!(
+            "Cilium can serve NodePorts and host ports on a routed VIP, because {} is a dummy link. The agent replaces \
+             the link once it is empty: run kubectl purelb drain {node}, and then kubectl purelb undrain {node}",
+            link.name,
+            node = ctx.node_name()
+        )))
+    }
+
     /// Whether the link with this index holds routed VIPs.
     pub(crate) fn is_dummy_link(&self, kernel: &KernelSnapshot, index: u32) -> bool {
         let mut names = self.dummy_name.iter().flat_map(|name| dummy_interfaces(name));
@@ -227,13 +255,8 @@ impl ConfigSelector {
 
     /// Switches to this dummy interface, and removes the previous one.
     pub(crate) fn use_dummy(&mut self, name: &str, link: &DummyLink, effects: &mut EffectQueue) {
-        if link.is_new && link.kind == DummyKind::VethPair {
-            tracing::warn!(
-                interface = name,
-                "this kernel has no dummy links: using a veth pair without ARP"
-            );
-        } else if link.is_new {
-            tracing::info!(interface = name, "dummy interface created");
+        if link.is_new {
+            tracing::info!(interface = name, kind = ?link.kind, "dummy interface created");
         }
 
         if self.dummy_name.as_deref() != Some(name) {

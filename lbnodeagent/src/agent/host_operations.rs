@@ -25,6 +25,8 @@ pub trait HostOperations {
     fn cached_addresses(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<KernelAddress>;
     /// Creates a dummy interface if it doesn't exist, and brings it up.
     fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError>;
+    /// Like [`Self::ensure_dummy`], but creates a veth pair, which replaces a dummy link and its addresses.
+    fn ensure_veth_pair(&mut self, name: &str) -> Result<DummyLink, KernelError>;
     /// Creates the link for hidden VIPs if it doesn't exist, sets it down, and gives it an alias. Returns its index.
     fn ensure_hidden_link(&mut self, alias: &str) -> Result<u32, KernelError>;
     /// Whether a sysctl would break ARP for hidden VIPs on an interface, with or without an IPv4 address of the node.

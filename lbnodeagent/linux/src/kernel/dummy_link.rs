@@ -1,5 +1,5 @@
-//! Manages `kube-lb0`, the interface for routed VIPs. It is a dummy link, or a veth pair if the kernel doesn't support
-//! dummy links.
+//! Manages `kube-lb0`, the interface for routed VIPs. It is a dummy link, or a veth pair if the node has Cilium or
+//! the kernel doesn't support dummy links.
 
 use std::sync::atomic::Ordering;
 
@@ -28,8 +28,7 @@ const IPV4_DEVCONF_PROMOTE_SECONDARIES: u16 = 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DummyKind {
     Dummy,
-    /// A veth pair with ARP disabled, for kernels without dummy links. [`veth_peer_name`] returns the name of its other
-    /// end.
+    /// A veth pair with ARP disabled. [`veth_peer_name`] returns the name of its other end.
     VethPair,
     /// An existing link of another type. The string is its kind, which is empty for a physical NIC.
     Other(String),
@@ -70,12 +69,25 @@ impl KernelClient {
     /// That matters if the aggregation is wider than /32, because the first VIP is then the primary address. The
     /// setting is written over netlink, because a container with only `NET_ADMIN` can't write to `/proc/sys`.
     pub fn ensure_dummy(&self, name: &str) -> Result<DummyLink, KernelError> {
-        let (link, is_new) = match self.find_link(name)? {
-            Some(link) => (link, false),
-            None => (self.create_dummy(name)?, true),
-        };
+        match self.find_link(name)? {
+            Some(link) => self.set_up_dummy(&link, false),
+            None => self.set_up_dummy(&self.create_dummy(name)?, true),
+        }
+    }
 
-        let kind = DummyKind::from_link(&link);
+    /// Like [`Self::ensure_dummy`], but creates a veth pair. An existing dummy link is removed with its addresses.
+    pub fn ensure_veth_pair(&self, name: &str) -> Result<DummyLink, KernelError> {
+        match self.find_link(name)? {
+            Some(link) if link.kind == "dummy" => self.remove_link(name)?,
+            Some(link) => return self.set_up_dummy(&link, false),
+            None => {}
+        }
+        self.create_veth_pair(name)?;
+        self.set_up_dummy(&self.find_created_link(name)?, true)
+    }
+
+    fn set_up_dummy(&self, link: &Link, is_new: bool) -> Result<DummyLink, KernelError> {
+        let (name, kind) = (link.name.as_str(), DummyKind::from_link(link));
         let mut change = LinkUnspec::new_with_index(link.index).up();
         if is_new && kind == DummyKind::VethPair {
             change = change.arp(false);
@@ -126,20 +138,32 @@ impl KernelClient {
     }
 
     pub(super) fn create_dummy(&self, name: &str) -> Result<Link, KernelError> {
-        let flags = NLM_F_CREATE | NLM_F_EXCL;
         let dummy = NewLink(LinkDummy::new(name).build());
-        let mut result = self.request(format_args!("create dummy link {name}"), flags, dummy);
-        if matches!(&result, Err(error) if error.has_errno(&[Errno::EOPNOTSUPP])) {
-            // If an earlier veth pair was renamed, its other end still has the name that the new pair needs.
-            let orphan = self.find_link(&veth_peer_name(name))?;
-            if orphan.is_some_and(|link| DummyKind::from_link(&link) == DummyKind::VethPair) {
-                self.remove_link(&veth_peer_name(name))?;
-            }
-            let pair = NewLink(LinkVeth::new(name, &veth_peer_name(name)).build());
-            result = self.request(format_args!("create veth pair {name}"), flags, pair);
+        let result = self.request(
+            format_args!("create dummy link {name}"),
+            NLM_F_CREATE | NLM_F_EXCL,
+            dummy,
+        );
+        match result {
+            Err(error) if error.has_errno(&[Errno::EOPNOTSUPP]) => self.create_veth_pair(name)?,
+            result => ignore_errnos(result.map(drop), &[Errno::EEXIST])?,
         }
-        ignore_errnos(result, &[Errno::EEXIST])?;
+        self.find_created_link(name)
+    }
 
+    fn create_veth_pair(&self, name: &str) -> Result<(), KernelError> {
+        // If an earlier veth pair was renamed, its other end still has the name that the new pair needs.
+        let orphan = self.find_link(&veth_peer_name(name))?;
+        if orphan.is_some_and(|link| DummyKind::from_link(&link) == DummyKind::VethPair) {
+            self.remove_link(&veth_peer_name(name))?;
+        }
+
+        let pair = NewLink(LinkVeth::new(name, &veth_peer_name(name)).build());
+        let result = self.request(format_args!("create veth pair {name}"), NLM_F_CREATE | NLM_F_EXCL, pair);
+        ignore_errnos(result.map(drop), &[Errno::EEXIST])
+    }
+
+    fn find_created_link(&self, name: &str) -> Result<Link, KernelError> {
         let created = self.find_link(name)?;
         created.ok_or_else(|| KernelError::refused(format_args!("find {name}"), Errno::ENODEV.into()))
     }

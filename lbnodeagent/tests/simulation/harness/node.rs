@@ -83,6 +83,8 @@ pub(crate) struct SimNode {
     pub(crate) expiries: BTreeMap<(u32, IpAddr), Uptime>,
     pub(crate) yield_table: Option<YieldTable>,
     pub(crate) has_dummy: bool,
+    pub(crate) dummy_kind: &'static str,
+    pub(crate) has_cilium: bool,
     /// Its kernel refuses to create a dummy interface.
     pub(crate) refuses_dummy: bool,
     /// Its kernel refuses to list links, addresses and routes.
@@ -136,6 +138,8 @@ impl SimNode {
             expiries: BTreeMap::new(),
             yield_table: None,
             has_dummy: false,
+            dummy_kind: "dummy",
+            has_cilium: false,
             refuses_dummy: false,
             refuses_snapshots: false,
             next_announcement_at: Uptime::ZERO,
@@ -210,11 +214,19 @@ impl SimNode {
         snapshot.default_routes.retain(|route| {
             !self.has_illness(Illness::NoRoute) && self.has_default_routes[usize::from(route.link != ETH_LINK)]
         });
+        if self.has_cilium {
+            snapshot.links.push(Link {
+                index: DUMMY_LINK - 1,
+                name: "cilium_host".into(),
+                kind: "veth".into(),
+                ..Link::default()
+            });
+        }
         if self.has_dummy {
             snapshot.links.push(Link {
                 index: DUMMY_LINK,
                 name: "kube-lb0".into(),
-                kind: "dummy".into(),
+                kind: self.dummy_kind.into(),
                 is_up: true,
                 has_carrier: true,
                 is_noarp: true,
