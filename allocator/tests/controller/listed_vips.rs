@@ -50,9 +50,9 @@ fn delete_service(cluster: &mut FakeCluster, key: &ServiceKey) {
     cluster.run_for(Duration::from_secs(1));
 }
 
-fn restart_with_listed_vip(cluster: &mut FakeCluster) {
+fn restart_with_addresses(cluster: &mut FakeCluster, addresses: &[&str]) {
     cluster.restart();
-    cluster.inputs.insert(1, Input::Node(node_event(&[NODE_IP, VIP])));
+    cluster.inputs.insert(1, Input::Node(node_event(addresses)));
     cluster.push_input(Input::LBNode(Event::Init));
     cluster.push_input(Input::LBNode(Event::InitDone));
     for node in ["a", "b", "c"] {
@@ -76,7 +76,7 @@ fn listed_vip_returns_only_to_its_namespace() {
         let key = create_service(&mut cluster, "owner");
         list_addresses(&mut cluster, &[NODE_IP, VIP]);
         if restarts {
-            restart_with_listed_vip(&mut cluster);
+            restart_with_addresses(&mut cluster, &[NODE_IP, VIP]);
         }
         delete_service(&mut cluster, &key);
 
@@ -112,10 +112,36 @@ fn listed_vip_that_became_the_nodes_own_stays_reserved() {
 #[test]
 fn vip_that_was_listed_at_startup_can_be_listed_again() {
     let mut cluster = cluster_with_node();
-    restart_with_listed_vip(&mut cluster);
+    restart_with_addresses(&mut cluster, &[NODE_IP, VIP]);
     list_addresses(&mut cluster, &[NODE_IP]);
 
     let key = create_service(&mut cluster, "owner");
     list_addresses(&mut cluster, &[NODE_IP, VIP]);
     assert_eq!(ingress(&cluster.services[&key]).len(), 1);
+}
+
+#[test]
+fn held_vips_do_not_count_among_a_nodes_addresses() {
+    for restarts in [false, true] {
+        let mut cluster = cluster_with_node();
+        let spec = json!({"local": {"v4pool": {"pool": "10.0.0.1-10.0.0.99", "subnet": "10.0.0.0/24"}}});
+        cluster.put_group("default", &spec);
+        let vips: Vec<String> = (20..40).map(|host| format!("10.0.0.{host}")).collect();
+        for (number, vip) in vips.iter().enumerate() {
+            let mut manifest = service_manifest();
+            manifest["metadata"]["annotations"] = json!({"purelb.io/addresses": vip});
+            cluster.put_service(&ServiceKey::new("owner", format!("web-{number}")), manifest);
+        }
+        cluster.run_for(Duration::from_secs(5));
+
+        // The Node's last address is its own.
+        let listed: Vec<&str> = vips.iter().map(String::as_str).chain([NODE_IP, VIP]).collect();
+        list_addresses(&mut cluster, &listed);
+        if restarts {
+            restart_with_addresses(&mut cluster, &listed);
+        }
+
+        assert!(!can_request(&mut cluster, "other"), "restarts: {restarts}");
+        assert!(cluster.services.values().all(|service| ingress(service).len() == 1));
+    }
 }

@@ -351,15 +351,22 @@ impl Ledger {
 
     /// Applies the changes made through [`Ledger::reserved_mut`]. Returns whether a pool's free addresses changed.
     pub fn apply_reserved_addresses(&mut self) -> bool {
+        let managed_holders = |ip: IpAddr| {
+            let holders = self.holders.get(&ip).into_iter().flat_map(HolderList::iter);
+            holders.filter(|holder| !holder.claim.is_foreign)
+        };
+        self.reserved
+            .record_held_vips(|ip| managed_holders(ip).next().is_some());
         if !self.reserved.refresh() {
             return false;
         }
 
-        self.reserved.record_listed_vips(|ip| {
-            let holders = self.holders.get(&ip).into_iter().flat_map(HolderList::iter);
-            let managed = holders.filter(|holder| !holder.claim.is_foreign);
-            managed.map(|holder| holder.service.namespace.clone()).collect()
-        });
+        let namespaces_holding = |ip| {
+            managed_holders(ip)
+                .map(|holder| holder.service.namespace.clone())
+                .collect()
+        };
+        self.reserved.record_listed_vips(namespaces_holding);
         self.refresh_exclusions()
     }
 

@@ -170,7 +170,7 @@ const fn ipv6_net(first: u16, sixth: u16, last: u16, prefix: u8) -> IpNet {
     IpNet::V6(Ipv6Net::new_assert(address, prefix))
 }
 
-/// Maximum number of addresses that one Node can reserve.
+/// Maximum number of addresses that one Node can reserve, not counting the VIPs that Services hold.
 const MAX_NODE_ADDRESSES: usize = crds::limits::NODE_ADDRESSES.max;
 /// Maximum number of control-plane VIPs that one node can reserve. This allows one VIP per IP family, and one later
 /// change to each. The limit stops a compromised node from reserving a whole pool.
@@ -203,6 +203,8 @@ pub struct ReservedAddresses {
     /// The VIPs that a Node started to list while Services held them, each with those Services' namespaces. Some cloud
     /// providers copy all of a machine's addresses into its Node, and take minutes to remove one.
     listed_vips: BTreeMap<IpAddr, BTreeSet<SmolStr>>,
+    /// The addresses in the Nodes' lists that Services held at the last refresh.
+    held_vips: BTreeSet<IpAddr>,
     api_server: BTreeMap<String, Vec<IpAddr>>,
     /// The control-plane VIPs that each node has reported since the allocator started.
     api_addresses: BTreeMap<String, BTreeSet<IpAddr>>,
@@ -327,6 +329,15 @@ impl ReservedAddresses {
             let count = addresses.len();
             addresses.retain(|ip| !recorded.contains(ip));
             self.is_stale |= addresses.len() != count;
+        }
+    }
+
+    /// Exempts the VIPs that Services hold from the limit on a Node's addresses. Call this before [`Self::refresh`].
+    /// A released VIP counts again, so that a Node can't collect a whole pool.
+    pub(crate) fn record_held_vips(&mut self, is_held: impl Fn(IpAddr) -> bool) {
+        if self.is_stale {
+            let listed = self.nodes.values().flat_map(|node| &node.addresses).copied();
+            self.held_vips = listed.filter(|ip| is_held(*ip)).collect();
         }
     }
 
@@ -514,7 +525,8 @@ impl ReservedAddresses {
         }
 
         for (name, node) in &self.nodes {
-            for ip in node.addresses.iter().take(MAX_NODE_ADDRESSES) {
+            let (vips, own): (Vec<_>, Vec<_>) = node.addresses.iter().partition(|ip| self.held_vips.contains(*ip));
+            for ip in own.into_iter().take(MAX_NODE_ADDRESSES).chain(vips) {
                 let first_seen = match self.initial_addresses.get(name) {
                     Some(initial) if initial.contains(ip) => AddressFirstSeen::AtRegistration,
                     _ => AddressFirstSeen::Later,
