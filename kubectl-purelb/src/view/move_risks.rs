@@ -13,7 +13,7 @@ use kube::ResourceExt;
 use super::agent_scheduling::can_run_on;
 use super::{AgentView, ClusterView};
 use crate::cluster::snapshot::filter_by_namespace;
-use crate::output::render::join_first;
+use crate::output::render::{join_first, pluralize};
 
 const MAX_LISTED: usize = 4;
 
@@ -41,6 +41,8 @@ pub(crate) struct MoveRisk<'a> {
     nodes: BTreeSet<&'a str>,
     /// The `Local` Services, which fail if their Pods move to these nodes.
     local_services: BTreeSet<&'a ServiceKey>,
+    /// Those of `local_services` whose Pods weren't read, and are therefore assumed to run anywhere.
+    unread_services: BTreeSet<&'a ServiceKey>,
     /// The node that alone can announce the VIPs, if there is only one.
     sole_node: Option<&'a str>,
 }
@@ -72,9 +74,16 @@ impl MoveRisk<'_> {
         } else {
             "the VIPs can't fail over there".to_owned()
         };
+        let unchecked = match self.unread_services.intersection(&self.local_services).count() {
+            0 => String::new(),
+            count => format!(
+                ". Not checked: whether the Pods of {} can run there",
+                pluralize(count, "Service")
+            ),
+        };
         format!(
             "there is no {lacking} on {}, so {effect}. {fix}. If only some nodes should serve ServiceGroup {}, give it \
-             a nodeSelector",
+             a nodeSelector{unchecked}",
             join_first(&self.nodes, MAX_LISTED, ", "),
             self.group
         )
@@ -118,9 +127,14 @@ impl ClusterView<'_> {
                     gap,
                     nodes: BTreeSet::new(),
                     local_services: BTreeSet::new(),
+                    unread_services: BTreeSet::new(),
                     sole_node,
                 });
                 risk.nodes.extend(nodes.iter().map(|(name, _)| name));
+                let unread = exposed
+                    .iter()
+                    .filter(|key| !self.cluster.pod_samples.contains_key(**key));
+                risk.unread_services.extend(unread);
                 risk.local_services.extend(exposed);
             }
         }

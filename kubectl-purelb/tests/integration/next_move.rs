@@ -141,6 +141,15 @@ fn pods_that_cannot_move_to_another_rack_are_not_at_risk() {
 
     label(&mut cluster, 2, "edge");
     assert_eq!(severities(&cluster), [("PLB234", Severity::Warning)]);
+    assert!(!finding_message(&cluster, "PLB234").contains("Not checked"));
+
+    // The plugin reads the Pods of only some Services.
+    cluster.pod_samples.clear();
+    let message = finding_message(&cluster, "PLB234");
+    assert!(
+        message.contains("Not checked: whether the Pods of 1 Service can run there"),
+        "{message}"
+    );
 }
 
 #[test]
