@@ -505,7 +505,7 @@ pub struct AnnouncedAddress {
     pub hidden: Option<String>,
 }
 
-/// Why a node hides local VIPs from its other programs. If it hides IPv4 VIPs, this describes those.
+/// Why a node hides local VIPs from its other programs. In each field, IPv4 takes precedence.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HidingStatus {

@@ -211,7 +211,7 @@ fn stopping_agent_hands_over_only_its_anycast_vips() -> Result<()> {
 
 #[test]
 fn single_node_keeps_connections_through_restarts_and_relocations() -> Result<()> {
-    Lab::run(one_node(), async |lab| {
+    Lab::run(LabOptions { nodes: 1, ..options() }, async |lab| {
         lab.install().await?;
         annotate_real_ips(&lab).await?;
         start_pods(&lab).await?;

@@ -468,6 +468,7 @@ fn add_hiding_fact(facts: &mut FactList, view: &ClusterView<'_>, vip: &AssignedV
         facts.add("hidden", format!("{ip} is on {HIDDEN_INTERFACE}, because {cause}"));
     } else if let Some(obstacle) = entry.and(status.hiding.as_ref()).and_then(|it| it.obstacle.as_deref())
         && ip.is_ipv4()
+        && obstacle.parse() != Ok(HidingObstacle::NoLinkLocalAddress)
     {
         let cause = obstacle.parse().map_or(obstacle, |it: HidingObstacle| it.description());
         facts.add("hidden", format!("{ip} can't be hidden, because {cause}"));

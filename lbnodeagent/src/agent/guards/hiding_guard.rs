@@ -89,7 +89,8 @@ impl Adoptions {
 #[derive(Debug)]
 struct ActiveHiding {
     reason: HidingReason,
-    obstacle: Option<HidingObstacle>,
+    ipv4_obstacle: Option<HidingObstacle>,
+    ipv6_obstacle: Option<HidingObstacle>,
     /// The names of the links on which IPv4 VIPs are announced. Empty if only IPv6 VIPs are hidden.
     uplinks: BTreeMap<u32, String>,
     /// The uplinks that have an IPv4 address of the node.
@@ -115,8 +116,8 @@ impl HidingGuard {
         }
 
         let mut hiding = self.collect_reasons(ctx, network, config, calico);
-        let mut families = [Family::V4, Family::V6].into_iter();
-        let Some((family, reason)) = families.find_map(|family| Some((family, hiding.node_reason(family)?))) else {
+        let ipv4_reason = hiding.node_reason(Family::V4);
+        let Some(reason) = ipv4_reason.or_else(|| hiding.node_reason(Family::V6)) else {
             self.active = None;
             remove_unused_link(now, network, effects);
             return hiding;
@@ -129,8 +130,8 @@ impl HidingGuard {
                 effects.requeue_all(now + LINK_RETRY_DELAY);
             }
         }
-        let links = plan::uplinks_in_family(network, config, family);
-        let ipv4_links = links.iter().filter(|_| family == Family::V4);
+        let links = plan::uplinks_in_family(network, config, Family::V4);
+        let ipv4_links = links.iter().filter(|_| ipv4_reason.is_some());
         let uplinks: BTreeMap<u32, String> = ipv4_links.map(|(index, link)| (*index, link.name.clone())).collect();
         let own = kernel.addresses.iter().filter(|address| address.ip.is_ipv4());
         let numbered = own
@@ -139,13 +140,19 @@ impl HidingGuard {
         let numbered = numbered.collect();
         hiding.ipv4.unsuitable_links = find_links_ignoring_arp(&uplinks, &numbered, host);
 
-        let obstacle = find_obstacle(ctx, network, &hiding, family, &links);
-        if self.active.as_ref().map(|it| (it.reason, it.obstacle)) != Some((reason, obstacle)) {
-            tracing::info!(%reason, ?obstacle, "hiding local VIPs on {HIDDEN_INTERFACE}");
+        let [ipv4_obstacle, ipv6_obstacle] =
+            [Family::V4, Family::V6].map(|family| find_obstacle(ctx, (network, config), &hiding, family));
+        let previous = self
+            .active
+            .as_ref()
+            .map(|it| (it.reason, it.ipv4_obstacle, it.ipv6_obstacle));
+        if previous != Some((reason, ipv4_obstacle, ipv6_obstacle)) {
+            tracing::info!(%reason, ?ipv4_obstacle, ?ipv6_obstacle, "hiding local VIPs on {HIDDEN_INTERFACE}");
         }
         self.active = Some(ActiveHiding {
             reason,
-            obstacle,
+            ipv4_obstacle,
+            ipv6_obstacle,
             uplinks,
             numbered,
             links_ignoring_arp: hiding.ipv4.unsuitable_links.clone(),
@@ -223,7 +230,7 @@ impl HidingGuard {
     pub(crate) fn status(&self) -> Option<HidingStatus> {
         self.active.as_ref().map(|active| HidingStatus {
             reason: active.reason.to_string(),
-            obstacle: active.obstacle.map(|obstacle| obstacle.to_string()),
+            obstacle: active.ipv4_obstacle.or(active.ipv6_obstacle).map(|it| it.to_string()),
         })
     }
 
@@ -233,7 +240,7 @@ impl HidingGuard {
             .active
             .as_ref()
             .filter(|it| it.reason == HidingReason::Configured)?;
-        let obstacle = active.obstacle?;
+        let obstacle = active.ipv4_obstacle?;
         let message = format!(
             "node {node} leaves VIPs visible despite hidden: true, because {}. {}. Or remove hidden from the LBNodeAgent",
             obstacle.description(),
@@ -291,11 +298,12 @@ fn find_links_ignoring_arp(
 /// the pools if it has none, or if they come from an external IPAM system.
 fn find_obstacle(
     ctx: &Context,
-    network: &NodeNetwork,
+    (network, config): (&NodeNetwork, &NodeConfig),
     hiding: &VipHiding,
     family: Family,
-    uplinks: &BTreeMap<u32, &Link>,
 ) -> Option<HidingObstacle> {
+    hiding.node_reason(family)?;
+    let uplinks = plan::uplinks_in_family(network, config, family);
     let groups = ctx
         .cluster
         .groups()
