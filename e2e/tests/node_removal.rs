@@ -102,6 +102,8 @@ fn leftover_vips_are_reported_until_the_machine_is_cleaned_up() -> Result<()> {
         let mac = mac_address(&lab, "w11", "eth0").await?;
         lab.kubectl(["drain", name, "--ignore-daemonsets"]).await?;
         uninstall_kubernetes(&lab, &product).await?;
+        // Without its tables, the machine doesn't yield its VIPs.
+        run_script(&lab, "w11", "nft flush ruleset").await?;
 
         let messages = VIPS.map(|vip| format!("announces {vip}, but the host with MAC address {mac}"));
         let expected = ["PLB431", &messages[0], &messages[1]];

@@ -194,6 +194,9 @@ fn crash_breaks_no_connection_and_a_local_vip_follows_its_pod() -> Result<()> {
         let single = (SINGLE_POD_VIP.parse::<IpAddr>()?, 80).into();
         let mut udp = vec![open_udp(cluster.servers[0])?, open_udp(cluster.servers[1])?];
         let (mut idle_sessions, idle_udp) = (cluster.open_connections().await?, open_udp(cluster.servers[0])?);
+        // Conntrack forgets a UDP session after 30 s instead of two minutes, unless it has lasted for two seconds.
+        sleep(Duration::from_millis(2100)).await;
+        check_udp(&udp).and(check_udp(std::slice::from_ref(&idle_udp)))?;
 
         cluster.product.agent("w11")?.kill().await?;
         cluster.wait_for_takeover(&VIPS).await?;

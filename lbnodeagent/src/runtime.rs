@@ -23,7 +23,7 @@ use dataplane::table_writer::WriteOutcome;
 use dataplane::traffic::{TrafficMetrics, TrafficThread};
 use dataplane::yielding::YieldChange;
 use dataplane::yielding::nft::YieldLease;
-use dataplane::{dsr, host_ports, kube_proxy};
+use dataplane::{dsr, host_ports, kube_proxy, yielding};
 use decisions::Uptime;
 use decisions::placement::api_cache::{self, WatchEvent};
 use futures::future::{FutureExt, LocalBoxFuture, OptionFuture};
@@ -217,6 +217,11 @@ fn start_agent(host: &LinuxHost<'_>, settings: AgentSettings, metrics: AgentMetr
     let host_ports = JobResult::HostPorts(host_ports::has_host_ports());
     agent.handle_input(host.now(), AgentInput::JobDone(host_ports));
     agent.handle_input(host.now(), AgentInput::PreviousPeers(dsr::nft::read_peers()));
+
+    // The node answers for its VIPs again at once, because the peers that took them may be gone too.
+    let yielded = yielding::nft::read_yielded().unwrap_or_default();
+    host.yield_lease.set_active(!yielded.is_empty());
+    agent.handle_input(host.now(), AgentInput::YieldedVips(yielded));
     agent
 }
 
@@ -338,6 +343,10 @@ impl HostOperations for LinuxHost<'_> {
 
     fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError> {
         self.kernel.ensure_dummy(name)
+    }
+
+    fn ensure_veth_pair(&mut self, name: &str) -> Result<DummyLink, KernelError> {
+        self.kernel.ensure_veth_pair(name)
     }
 
     fn ensure_hidden_link(&mut self, alias: &str) -> Result<u32, KernelError> {

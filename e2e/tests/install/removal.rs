@@ -54,7 +54,9 @@ pub(crate) async fn check_nodes_clean_after(lab: &Lab, removal: impl Future<Outp
         for node in lab.nodes() {
             let tables = lab.exec(&node.ns, ["nft", "list", "tables"]).await?;
             ensure!(
-                !tables.contains("purelb-ports") && !tables.contains("purelb-traffic"),
+                !["purelb-ports", "purelb-traffic", "purelb-yield"]
+                    .iter()
+                    .any(|name| tables.contains(name)),
                 "{} has {tables}",
                 node.ns
             );

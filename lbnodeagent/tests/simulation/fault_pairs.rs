@@ -277,7 +277,7 @@ impl Case {
                 CaseLimits {
                     usual_outage,
                     vacancy: usual_outage,
-                    // A known limit (docs/dsr-reference.md).
+                    // A known limit (docs/design.md).
                     router_delay: sim.refresh_period() * u32::from(do_pods_move && self.network == Network::Delayed),
                     is_harmless: is_harmless(fault, length) && !do_pods_move,
                 }

@@ -123,3 +123,17 @@ fn local_vip_stays_with_its_only_pod_and_then_follows_it() {
         assert_eq!(count_answers(sim, owner), 0, "seed {}", sim.seed);
     });
 }
+
+#[test]
+fn agent_that_returns_without_the_api_server_answers_for_yielded_vips() {
+    for_clusters(Network::Flat.topology(), |sim, owner| {
+        let vip = sim.vips()[0];
+        sim.inject(Fault::NoApi, owner, MS, LONG);
+        sim.inject(Fault::Kill, owner, MS, 5 * SECOND);
+        sim.run_for(20 * SECOND);
+        assert!(sim.answers_for(owner, vip), "seed {}", sim.seed);
+        sim.run_for(LONG);
+        sim.run_until_converged(10 * SECOND);
+        assert_eq!(sim.longest_outage, Duration::ZERO, "seed {}", sim.seed);
+    });
+}

@@ -15,17 +15,19 @@
 //!
 //! The `ip` and `ip6` tables also filter the peers' [exit probes](liveness::agent_exit).
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crds::Family;
 use linux::neighbor::NeighborAnnouncer;
-use linux::netfilter::NftBatch;
 use linux::netfilter::expr::*;
 use linux::netfilter::table::{ChainHook, NftDataType, NftTable, SetSpec, address_bytes, map_element, set_element};
 use linux::netfilter::uapi::*;
+use linux::netfilter::{NftBatch, parse_address};
 use liveness::agent_exit::{CONTROL_PORT, PROBE_PORT};
 use liveness::gossip::GOSSIP_PORT;
 use liveness::timers::YIELD_LEASE_TIMEOUT;
@@ -63,7 +65,7 @@ fn all_tables() -> [NftTable; 3] {
     [arp, OwnedTable::Yield.in_family(Family::V4), ipv6]
 }
 
-/// Renews the lease of the table that this process has written. Clones share their state.
+/// Renews the lease while the kernel has the table. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct YieldLease(Arc<AtomicBool>);
 
@@ -138,11 +140,18 @@ pub(crate) fn count_entries() -> io::Result<usize> {
     let [arp, _] = neighbor_tables();
     let mut count = arp.read_rules(INPUT_CHAIN)?.len();
     if count > 0 {
-        for table in neighbor_tables() {
-            linux::ignore_not_found(table.read_elements(YIELDED_SET, |_, _| count += 1))?;
-        }
+        count += read_yielded()?.len();
     }
     Ok(count)
+}
+
+/// Reads the VIPs that peers have announced while the lease was expired.
+pub fn read_yielded() -> io::Result<BTreeSet<IpAddr>> {
+    let mut vips = BTreeSet::new();
+    for table in neighbor_tables() {
+        linux::ignore_not_found(table.read_elements(YIELDED_SET, |key, _| vips.extend(parse_address(key))))?;
+    }
+    Ok(vips)
 }
 
 fn create_tables(batch: &mut NftBatch) {

@@ -55,6 +55,8 @@ pub(crate) struct VipPlanner {
     /// Whether this agent has planned its VIPs at least once. Until then, all managed addresses come from the previous
     /// agent.
     has_planned: bool,
+    /// The VIPs that the previous agent left on this node, but that peers have taken over. The first plan clears this.
+    yielded: BTreeSet<IpAddr>,
     /// Caches the order of the candidates for each VIP.
     election: ElectionCache,
     /// The placement of every VIP.
@@ -210,6 +212,14 @@ impl VipPlanner {
         self.holders.start(ctx, delay, kernel);
     }
 
+    pub(crate) fn set_yielded(&mut self, vips: BTreeSet<IpAddr>) {
+        self.yielded = vips;
+    }
+
+    pub(crate) fn has_yielded(&self) -> bool {
+        !self.yielded.is_empty()
+    }
+
     /// Call this in each step, before any election.
     pub(crate) fn begin_step(
         &mut self,
@@ -252,8 +262,8 @@ impl VipPlanner {
     ) {
         let reserved = ctx.cluster.reserved_addresses();
         let plan = self.plan_among_peers(ctx, (network, config), peers, &reserved, plan::plan_all);
-        let local_vips = network.vips.iter().map(|address| address.ip).collect();
-        self.owners.record_current_owners(plan, &local_vips);
+        let local_vips: BTreeSet<IpAddr> = network.vips.iter().map(|address| address.ip).collect();
+        self.owners.record_current_owners(plan, &(&local_vips - &self.yielded));
     }
 
     /// Runs `planner` on an election among `peers` only, without this node.
@@ -400,6 +410,7 @@ impl VipPlanner {
         let existing = held.iter().filter(|_| !self.has_planned);
         let adopted = existing.map(|address| to_uplink((address.link, address.ip))).collect();
         self.has_planned = true;
+        self.yielded.clear();
 
         let mut changes = diff_addresses(&desired, held);
         let relocated = find_relocated(&changes, held, to_uplink, &plan);

@@ -98,8 +98,10 @@ impl Simulation {
         let mut objects = self.initial_watch_events(node);
         objects.retain(|_| self.options.scenario != Scenario::RebootWithoutApi || self.now == Uptime::ZERO);
         let rules = JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules));
+        let yielded = self.inherit_yield_table(node);
         let process = self.nodes[node].process.as_mut().unwrap();
         process.handle_input(self.now, AgentInput::JobDone(rules));
+        process.handle_input(self.now, AgentInput::YieldedVips(yielded));
         process
             .watches
             .extend(objects.into_iter().map(|event| (self.now, event)));
@@ -559,6 +561,13 @@ impl HostOperations for SimHost<'_> {
             kind: DummyKind::Dummy,
             is_new,
         })
+    }
+
+    fn ensure_veth_pair(&mut self, name: &str) -> Result<DummyLink, KernelError> {
+        let node = &mut self.sim.nodes[self.node];
+        node.vips.retain(|(link, _), _| *link != DUMMY_LINK);
+        (node.has_dummy, node.dummy_kind) = (false, "veth");
+        self.ensure_dummy(name)
     }
 
     fn ensure_hidden_link(&mut self, _: &str) -> Result<u32, KernelError> {

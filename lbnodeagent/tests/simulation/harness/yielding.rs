@@ -1,6 +1,6 @@
 //! A model of the yield table, and of the exit probes that it filters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
@@ -57,6 +57,16 @@ impl Simulation {
                 WriteOutcome::Written(None)
             }
         }
+    }
+
+    /// Returns the yielded VIPs to an agent that starts. If there are any, it renews the lease.
+    pub(crate) fn inherit_yield_table(&mut self, node: usize) -> BTreeSet<IpAddr> {
+        let node = &mut self.nodes[node];
+        let Some(table) = node.yield_table.as_mut().filter(|table| !table.yielded.is_empty()) else {
+            return BTreeSet::new();
+        };
+        table.writer = node.generation;
+        table.yielded.keys().copied().collect()
     }
 
     fn renews_lease(&self, index: usize) -> bool {
