@@ -27,6 +27,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use e2e::Lab;
 
+use alarm::{Alarm, Fault};
 use cluster::Cluster;
 use events::{EVENTS, Event};
 use exceptions::EXCEPTIONS;
@@ -142,6 +143,10 @@ async fn run_events(cluster: &mut Cluster<'_>, events: &[Event], report: &mut Re
                 .watch(cluster, *step)
                 .await
                 .with_context(|| format!("in {step:?}"))?;
+            let is_new_udp_fault = |alarm: &Alarm| alarm.fault == Fault::WorseUdpSession && !report.knows(alarm);
+            if seen.alarms.iter().any(is_new_udp_fault) {
+                cluster.save_udp_flows(&format!("{step:?}")).await?;
+            }
             report.add(&seen.alarms, event, &cluster.services);
 
             let is_healthy = index + 1 == steps.len();

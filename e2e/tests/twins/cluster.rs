@@ -14,6 +14,7 @@ use super::routers::{bird_socket, start_bgp, steer_twins};
 use super::services::{HOST_NETWORK_PORT, Pods, Policy, Pool, Side, TestService, group_manifests};
 use super::setups::{Setups, Stage, with_prelude};
 use super::traffic::{NODE_PORTS, STRANGER_IPS};
+use crate::fixtures::calico::{FIRST_FOUND, annotate_real_ips, apply_calico_node};
 use crate::fixtures::host_scripts::run_on;
 use crate::fixtures::{LONG_TIMEOUT, apply_with_retries, exclude_node, ingress_ips, wait_for_ready_agent};
 
@@ -152,6 +153,10 @@ impl<'a> Cluster<'a> {
         let lab = self.lab;
         lab.install().await?;
         lab.start_allocator().await?;
+        if self.setups.has("calico-first-found") {
+            annotate_real_ips(lab).await?;
+            apply_calico_node(lab, FIRST_FOUND).await?;
+        }
         if self.setups.has("hidden-vips") {
             lab.set_hidden(Some(true)).await?;
         }
@@ -206,6 +211,19 @@ impl<'a> Cluster<'a> {
         let racks = self.lab.racks().iter().map(|rack| rack.tor);
         let hosts: Vec<_> = racks.chain(["client", "router"]).collect();
         run_on(self.lab, &hosts, "ip neighbour flush all").await
+    }
+
+    /// Adds each node's UDP conntrack entries and rules to the lab's logs. They change too soon to be read after the run.
+    pub(super) async fn save_udp_flows(&self, name: &str) -> Result<()> {
+        for node in self.lab.nodes() {
+            let script = "conntrack -L -p udp; conntrack -L -p udp -f ipv6; nft list ruleset";
+            let output = self.lab.try_exec(&node.ns, ["sh", "-c", script]).await?;
+            std::fs::write(
+                self.lab.log_dir().join(format!("{name}-{}.txt", node.ns)),
+                output.stdout,
+            )?;
+        }
+        Ok(())
     }
 
     pub(super) fn is_up(&self, node: &LabNode) -> bool {

@@ -22,6 +22,8 @@ static TABLE: LazyLock<Vec<Vec<Setup>>> = LazyLock::new(|| vec![
     vec![row("nftables"), row("iptables")],
     vec![row("excluded-control-plane").needs_any(&["three-nodes", "two-nodes", "two-racks"])],
     vec![row("hidden-vips")],
+    // Calico's default autodetection makes the agents hide IPv6 VIPs as anycast addresses.
+    vec![row("calico-first-found")],
     vec![row("second-nic").on(Stage::Switch, "for ip in $NODE_IPS; do add_card $(name_of $ip) 10.50.${ip#10.31.}/24; done")],
     vec![
         row("no-vlan"),
