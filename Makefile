@@ -214,7 +214,7 @@ demo-kubernetes:
 
 demo-programs:
 	@unset MAKEFLAGS; \
-	crates=$$(cargo tree --quiet --locked --package allocator --package e2e --edges normal,build --prefix none --no-dedupe | sort -u | wc -l); \
+	crates=$$(cargo tree --quiet --locked --package allocator --package lbnodeagent --package e2e --edges normal,build --prefix none --no-dedupe | sort -u | wc -l); \
 	SKIP_LINT=1 $(lint_wrapper) cargo build --locked --workspace --bin allocator --bin lbnodeagent --bin e2e-backend --bin demo 2>&1 | \
 	  e2e/progress "crates compiled" "$$crates"
 

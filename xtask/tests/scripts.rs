@@ -124,6 +124,30 @@ fn silent_build_prints_progress_into_a_pipe() {
     );
 }
 
+/// The progress line of `make demo` would otherwise count past its total.
+#[test]
+fn demo_counts_the_crates_of_every_program_that_it_builds() {
+    let mut make = Command::new("make");
+    make.args(["--dry-run", "demo-programs"]).current_dir(repo_root());
+    let recipe = combined_output(&make.env_remove("MAKEFLAGS").output().unwrap());
+
+    let words: Vec<&str> = recipe.split_whitespace().collect();
+    let values = |flag: &'static str| words.windows(2).filter(move |pair| pair[0] == flag).map(|pair| pair[1]);
+    assert!(values("--bin").next().is_some(), "{recipe}");
+    for program in values("--bin") {
+        // Each program has its own package, except for the development tools.
+        let package = if repo_root().join(program).join("Cargo.toml").exists() {
+            program
+        } else {
+            "e2e"
+        };
+        assert!(
+            values("--package").any(|counted| counted == package),
+            "{program}: {recipe}"
+        );
+    }
+}
+
 #[test]
 fn make_test_lists_parts_after_failure() {
     let mut make = Command::new("make");
