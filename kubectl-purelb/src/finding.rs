@@ -33,6 +33,7 @@ pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let has_agents = view.cluster.has_agents();
     if has_agents {
         findings.extend(checks::network_plugins::collect_findings(view));
+        findings.extend(checks::cilium_node_ports::collect_findings(view));
         findings.extend(checks::distributions::collect_findings(view));
     }
     if has_agents && view.cluster.has_crds {
@@ -69,6 +70,7 @@ pub fn preinstall_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     findings.extend(checks::distributions::collect_findings(view));
     findings.extend(checks::distributions::check_prerequisites(view));
     findings.extend(checks::network_plugins::collect_findings(view));
+    findings.extend(checks::cilium_node_ports::collect_findings(view));
     findings.extend(checks::network_policies::collect_findings(view));
     findings.extend(checks::services::check_exposed_system_services(view));
     findings.extend(checks::source_ranges::check_before_install(view));

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use crds::Family;
 use decisions::placement::calico::CalicoDaemonSet;
 pub use decisions::placement::calico::CalicoDetection;
+use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::Api;
@@ -23,6 +24,8 @@ pub struct NetworkPlugins {
     pub cilium_masquerade: Vec<(Family, String)>,
     /// Cilium's `loadBalancer.mode`, or `None` unless Cilium's kube-proxy replacement is enabled.
     pub cilium_mode: Option<String>,
+    /// Cilium's `nodePort.addresses`. If there are none, Cilium chooses the addresses that serve node ports.
+    pub cilium_node_port_networks: Vec<IpNet>,
 }
 
 /// Returns the IP families for which Cilium's `ConfigMap` enables eBPF masquerading, each with the `ConfigMap`'s name.
@@ -56,6 +59,13 @@ pub fn load_balancer_mode(config: &ConfigMap) -> Option<String> {
     is_replacement.then(|| data.get("bpf-lb-mode").map_or("snat", String::as_str).to_owned())
 }
 
+/// Returns the networks in which Cilium serves node ports on every address of a node.
+pub fn node_port_networks(config: &ConfigMap) -> Vec<IpNet> {
+    let list = config.data.iter().filter_map(|data| data.get("nodeport-addresses"));
+    let networks = list.flat_map(|list| list.split([',', ' ']));
+    networks.filter_map(|network| network.parse().ok()).collect()
+}
+
 pub(crate) async fn read_network_plugins(client: &Client) -> kube::Result<NetworkPlugins> {
     let (calico, cilium) = tokio::try_join!(
         list_by_field::<CalicoDaemonSet>(client, "metadata.name", "calico-node"),
@@ -73,6 +83,7 @@ pub(crate) async fn read_network_plugins(client: &Client) -> kube::Result<Networ
         calico: calico.iter().flat_map(CalicoDetection::from_daemonset).collect(),
         cilium_masquerade: cilium_config.iter().flat_map(ebpf_masquerade).collect(),
         cilium_mode,
+        cilium_node_port_networks: cilium_config.iter().flat_map(node_port_networks).collect(),
     })
 }
 

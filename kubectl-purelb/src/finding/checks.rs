@@ -1,6 +1,7 @@
 //! The checks, by topic. Each returns the findings that it detects in a view of the cluster.
 
 pub(crate) mod aggregation;
+pub(crate) mod cilium_node_ports;
 pub(crate) mod distributions;
 pub(crate) mod gateways;
 pub(crate) mod groups;

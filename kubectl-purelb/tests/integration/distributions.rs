@@ -1,11 +1,13 @@
 //! Findings about distributions of Kubernetes.
 
+use crds::lbnode::HidingStatus;
 use kubectl_purelb::cluster::snapshot::{ClusterSnapshot, KubeProxyConfig};
 use kubectl_purelb::commands::check::manifests::CheckedManifests;
 use kubectl_purelb::commands::check::{check_before_install, check_manifests};
+use kubectl_purelb::finding::preinstall_findings;
 use kubectl_purelb::view::ClusterView;
 
-use crate::fixtures::{cluster_with, codes_and_objects, finding_message, parse_input, render_table};
+use crate::fixtures::{agent_status, cluster_with, codes_and_objects, finding_message, parse_input, render_table};
 
 const TALOS: &str = "osImage: Talos (v1.13.9)";
 const MICROK8S: &str = "labels: {microk8s.io/cluster: 'true'}";
@@ -33,6 +35,7 @@ fn settings_are_named_before_the_installation() {
     for (metadata, info, setting, is_warning) in [
         ("", TALOS, "loadBalancerSourceRanges", true),
         ("", TALOS, "NetworkRuleConfig", true),
+        ("", TALOS, "NetworkLinkIngressConfig", true),
         (OPENSHIFT, "", "SCC privileged", true),
         ("", "kubeletVersion: v1.36.1+k3s1", "--disable=servicelb", false),
         ("", "kubeletVersion: v1.36.1+rke2r1", "spc_t", false),
@@ -98,6 +101,79 @@ fn local_pool_needs_the_guide_with_strict_arp() {
         });
         let text = check_group(&cluster, LOW);
         assert!(text.contains("PLB226") && text.contains(setting), "{text}");
+    }
+}
+
+#[test]
+fn every_ipv6_pool_on_talos_needs_the_patch() {
+    for (spec, expected) in [
+        ("local: {v6pool: {pool: 'fd00::ffff:0/112'}}", true),
+        ("remote: {v6pool: {pool: '3fff::/112', subnet: '3fff::/64'}}", true),
+        ("local: {v4pool: {pool: 192.168.1.64/28}}", false),
+    ] {
+        let text = check_group(&new_cluster("", TALOS), spec);
+        assert_eq!(text.contains("EtcdMemberConfig"), expected, "{spec}: {text}");
+    }
+}
+
+#[test]
+fn upgrade_names_the_vips_that_it_hides_on_talos() {
+    const CONTROL_PLANE: &str = "labels: {node-role.kubernetes.io/control-plane: ''}";
+    const HIGH: &str = "192.168.1.64/28";
+
+    for (metadata, pool, reason, version, expected) in [
+        (CONTROL_PLANE, HIGH, "Talos", "0.1.0", Some(("PLB226", true))),
+        ("", HIGH, "Talos", "0.1.0", Some(("PLB227", false))),
+        (CONTROL_PLANE, "192.168.1.2-192.168.1.9", "Talos", "0.1.0", None),
+        (CONTROL_PLANE, HIGH, "Configured", "0.1.0", None),
+        ("", HIGH, "Talos", env!("CARGO_PKG_VERSION"), None),
+    ] {
+        let group = format!(
+            "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: more, namespace: purelb}},
+              spec: {{local: {{v4pool: {{pool: {pool}, subnet: 192.168.1.0/24}}}}}}}}"
+        );
+        let mut cluster = cluster_with(&[&node(metadata, TALOS), &group]);
+        for node in 0..3 {
+            version.clone_into(&mut agent_status(&mut cluster, node).version);
+        }
+        agent_status(&mut cluster, 0).hiding = Some(HidingStatus {
+            reason: reason.to_owned(),
+            obstacle: None,
+        });
+
+        let findings = preinstall_findings(&ClusterView::new(&cluster));
+        let step = findings
+            .iter()
+            .find(|it| it.message.contains("NetworkLinkIngressConfig"));
+        let step = step.map(|it| (it.code.name(), it.message.contains("one control-plane node at a time")));
+        assert_eq!(step, expected, "{metadata}, {pool}, {reason}, {version}");
+    }
+}
+
+#[test]
+fn k3s_needs_a_node_ip_only_if_its_interface_has_visible_vips() {
+    for (arguments, mode, spec, expected) in [
+        (r#""--flannel-iface", "eth1""#, "ipvs", "192.168.1", true),
+        (r#""--flannel-iface", "eth1""#, "iptables", "192.168.1", false),
+        (r#""--flannel-iface", "eth1""#, "ipvs", "192.168.2", false),
+        (
+            r#""--flannel-iface", "eth1", "-i", "192.168.1.10""#,
+            "ipvs",
+            "192.168.1",
+            false,
+        ),
+    ] {
+        let metadata = format!("annotations: {{k3s.io/node-args: '[{arguments}]'}}");
+        let mut cluster = new_cluster(&metadata, "kubeletVersion: v1.36.1+k3s1");
+        cluster.kube_proxy = Some(KubeProxyConfig {
+            mode: mode.to_owned(),
+            strict_arp: true,
+        });
+        let text = check_group(
+            &cluster,
+            &format!("local: {{v4pool: {{pool: {spec}.64/28, subnet: {spec}.0/24}}}}"),
+        );
+        assert_eq!(text.contains("--node-ip"), expected, "{arguments}, {mode}: {text}");
     }
 }
 

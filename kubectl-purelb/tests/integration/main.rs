@@ -3,6 +3,7 @@
 
 mod api_address;
 mod check;
+mod cilium_node_ports;
 mod clocks;
 mod commands;
 mod common_mistakes;

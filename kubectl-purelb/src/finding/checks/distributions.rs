@@ -8,7 +8,9 @@ use std::net::IpAddr;
 
 use crds::servicegroup::Group;
 use crds::{Announce, Pool};
-use decisions::placement::hiding::{MICROK8S_LABEL, is_talos_image};
+use decisions::placement::hiding::{
+    HidingReason, MICROK8S_LABEL, has_control_plane_label, is_talos_image, k3s_node_ip_interface,
+};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 
@@ -17,13 +19,16 @@ use crate::finding::codes::{PLB226, PLB227};
 use crate::finding::model::Finding;
 use crate::view::{AgentView, ClusterView};
 
-const TALOS_ADDRESS_ADVICE: &str = "Talos gives the kubelet and etcd the lowest address of a node, even if it is a \
-    VIP. Before you create a Service, exclude the pool (!CIDR) in nodeIP.validSubnets and etcd.advertisedSubnets";
+const TALOS_ADDRESS_ADVICE: &str = "Talos can give a visible VIP to the kubelet or etcd, and restarts etcd when a VIP in \
+    etcd's subnets moves. Before you create a Service, exclude the pool (!CIDR) in the KubeNodeConfig's \
+    nodeIP.validSubnets and the EtcdMemberConfig's advertisedSubnets and listenSubnets, one node at a time";
 const TALOS_FIREWALL_ADVICE: &str = "if the ingress firewall blocks by default, it also blocks the VIPs that aren't \
     hidden. Add a NetworkRuleConfig for their ports, and for TCP 7934 and UDP 7934-7935 between the nodes";
-const TALOS_ALLOW_LIST_ADVICE: &str = "the agents hide IPv4 VIPs below the node IP from Talos, so its ingress firewall \
-    doesn't cover them. If a NetworkRuleConfig limits who may reach a Service, set loadBalancerSourceRanges on that \
-    Service, or addressConfig.localInterface.hidden: false in the LBNodeAgent";
+const TALOS_HIDING_ADVICE: &str = "Talos's ingress firewall doesn't cover hidden VIPs, and a NetworkLinkIngressConfig \
+    drops them. If a NetworkRuleConfig limits who may reach a Service, set loadBalancerSourceRanges on that Service. If \
+    you use NetworkLinkIngressConfig, list the pools and the node's own addresses in its destinationAddresses";
+const TALOS_ROLLOUT_ADVICE: &str = "If etcd has advertisedSubnets or listenSubnets, the rollout can restart it on \
+    several nodes at once. To prevent that, first exclude the pools (!CIDR) there, on one control-plane node at a time";
 const MICROK8S_ADVICE: &str = "a single node restarts all containers whenever a VIP that isn't hidden comes or goes. \
     Prevent that on the node: sudo touch /var/snap/microk8s/current/var/lock/no-cert-reissue";
 const POD_SECURITY_ADVICE: &str = "Pod Security can reject the agents. Give their namespace the label \
@@ -82,13 +87,48 @@ pub(crate) fn check_prerequisites(view: &ClusterView<'_>) -> impl Iterator<Item 
                 let mut findings = vec![PLB227.finding(Subject::Software("Talos"), POD_SECURITY_ADVICE)];
                 let may_hide = view.agents.values().any(|agent| agent.hidden_setting() != Some(false));
                 if may_hide && super::upgrade::is_new_installation(view) {
-                    findings.push(PLB226.finding(Subject::Software("Talos"), TALOS_ALLOW_LIST_ADVICE));
+                    let message = format!(
+                        "the agents hide IPv4 VIPs on control-plane nodes, with KubeSpan, and below the node IP. \
+                         {TALOS_HIDING_ADVICE}"
+                    );
+                    findings.push(PLB226.finding(Subject::Software("Talos"), message));
                 }
                 findings
             }
             Distribution::OpenShift => vec![PLB226.finding(Subject::Software("OpenShift"), OPENSHIFT_ADVICE)],
             Distribution::MicroK8s => Vec::new(),
         })
+}
+
+/// Reports the VIPs that an upgrade hides. Up to 0.13.0, the agents hid only those below the node IP. The API doesn't
+/// show whether a node has KubeSpan, so workers get only a note.
+pub(super) fn check_talos_upgrade(view: &ClusterView<'_>) -> Option<Finding> {
+    let has_visible_vips = |agent: &&AgentView<'_>| {
+        let hiding = agent.status.and_then(|status| status.hiding.as_ref());
+        let hides_low_vips = hiding.is_some_and(|hiding| hiding.reason.parse() == Ok(HidingReason::Talos));
+        hides_low_vips && agent.node.is_some_and(|node| may_have_vips_above(view, node))
+    };
+    let agents = view.active_agents().map(|(_, agent)| agent).filter(has_visible_vips);
+    let nodes: Vec<&Node> = agents.filter_map(|agent| agent.node).collect();
+
+    let subject = Subject::Software("Talos");
+    if nodes.iter().any(|node| has_control_plane_label(node.labels())) {
+        let message = format!(
+            "the upgrade hides all local IPv4 VIPs on control-plane nodes and with KubeSpan. {TALOS_HIDING_ADVICE}. \
+             {TALOS_ROLLOUT_ADVICE}"
+        );
+        return Some(PLB226.finding(subject, message));
+    }
+    let message = format!("if you use KubeSpan, the upgrade hides all local IPv4 VIPs. {TALOS_HIDING_ADVICE}");
+    (!nodes.is_empty()).then(|| PLB227.finding(subject, message))
+}
+
+/// Whether Services can get local IPv4 VIPs above a node's IP.
+fn may_have_vips_above(view: &ClusterView<'_>, node: &Node) -> bool {
+    let is_above = |ip: IpAddr| ip.is_ipv4() && internal_ips(node).any(|own| own < ip);
+    let mut external = view.valid_groups().filter(|(_, group)| group.is_external());
+    external.any(|(_, group)| group.announce != Announce::Remote)
+        || pools(view).any(|(_, group, pool)| is_local(view, group, pool) && is_above(pool.range.last()))
 }
 
 /// Reports the distribution settings that are needed for VIPs to work.
@@ -101,7 +141,8 @@ pub(crate) fn collect_findings(view: &ClusterView<'_>) -> impl Iterator<Item = F
             // change, and stops doing so once a second node joins.
             Distribution::MicroK8s if view.cluster.nodes.len() == 1 => check_microk8s(view),
             Distribution::OpenShift => check_ovn_gateways(view),
-            Distribution::K3s | Distribution::Rke2 | Distribution::MicroK8s => Vec::new(),
+            Distribution::K3s => Vec::from_iter(check_k3s_interfaces(view)),
+            Distribution::Rke2 | Distribution::MicroK8s => Vec::new(),
         })
 }
 
@@ -124,6 +165,25 @@ fn is_hiding_off(view: &ClusterView<'_>) -> bool {
 fn is_local(view: &ClusterView<'_>, group: &Group, pool: &Pool) -> bool {
     let mut node_ips = view.cluster.nodes.iter().flat_map(internal_ips);
     group.announce == Announce::Local || view.is_pool_on_link(pool) || node_ips.any(|ip| pool.subnet.contains(&ip))
+}
+
+/// Finds the nodes on which k3s couldn't restart, because it takes the node IP from an interface with visible VIPs.
+fn check_k3s_interfaces(view: &ClusterView<'_>) -> Option<Finding> {
+    if hides_vips(view) {
+        return None;
+    }
+
+    // Without `--node-ip`, the InternalIP is the interface's address.
+    let is_beside = |node: &Node, pool: &Pool| internal_ips(node).any(|ip| ip.is_ipv4() && pool.subnet.contains(&ip));
+    let is_affected = |node: &&Node| {
+        k3s_node_ip_interface(node.annotations()).is_some() && pools(view).any(|(.., pool)| is_beside(node, pool))
+    };
+    let nodes = view.cluster.nodes.iter().filter(is_affected);
+    let names: BTreeSet<&str> = nodes.filter_map(|node| node.metadata.name.as_deref()).collect();
+
+    let message = "k3s can't restart while its --flannel-iface has a visible IPv4 VIP, and the agents can't hide the \
+                   VIPs. Also start k3s with --node-ip";
+    (!names.is_empty()).then(|| PLB226.finding(Subject::nodes(names), message))
 }
 
 fn check_microk8s(view: &ClusterView<'_>) -> Vec<Finding> {
@@ -162,13 +222,17 @@ fn check_talos(view: &ClusterView<'_>) -> Vec<Finding> {
         IpAddr::V4(_) => pool.routed_prefix() == 32 && !is_hiding_off(view),
     };
 
-    for (name, group, pool) in pools(view).filter(|(.., pool)| is_below_node(pool.range.first())) {
+    for (name, group, pool) in pools(view).filter(|(_, group, pool)| !is_hidden(group, pool)) {
         // Warn only while no VIP below a node's address is in use. Once there is one, the agents report whether Talos
         // has really taken it as the node IP.
-        if !is_hidden(group, pool) && !vips.keys().any(|ip| pool.range.contains(*ip) && is_below_node(*ip)) {
-            let range = pool.range;
+        let range = pool.range;
+        if is_below_node(range.first()) && !vips.keys().any(|ip| range.contains(*ip) && is_below_node(*ip)) {
             let message = format!("{range} begins below a node's address, and can't be hidden. {TALOS_ADDRESS_ADVICE}");
             findings.push(PLB226.finding(group_subject(name), message));
+        } else if range.first().is_ipv6() || is_local(view, group, pool) {
+            // The API shows neither etcd's subnets nor the sort order `v2`, which puts any /128 before the node IP.
+            let message = format!("{range} can't be hidden. {TALOS_ADDRESS_ADVICE}");
+            findings.push(PLB227.finding(group_subject(name), message));
         }
     }
     findings
@@ -189,7 +253,7 @@ fn check_ovn_gateways(view: &ClusterView<'_>) -> Vec<Finding> {
         .collect()
 }
 
-fn group_subject(name: &str) -> Subject {
+pub(super) fn group_subject(name: &str) -> Subject {
     Subject::Group {
         namespace: None,
         name: name.to_owned(),
@@ -197,7 +261,7 @@ fn group_subject(name: &str) -> Subject {
 }
 
 /// All pools, each with its group and the name of that group.
-fn pools<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = (&'a str, &'a Group, &'a Pool)> {
+pub(super) fn pools<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = (&'a str, &'a Group, &'a Pool)> {
     view.valid_groups()
         .flat_map(|(name, group)| group.pools().iter().map(move |pool| (name, group, pool)))
 }

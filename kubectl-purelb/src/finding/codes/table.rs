@@ -262,7 +262,8 @@ codes! {
          [the limits](dsr-reference.md#flow-table).";
     PLB219 Warning [] "a node's own ports are exposed"
         "The agent cannot restrict VIPs to their Services' ports, so NodePorts and host daemons such as SSH are \
-         reachable on them. Or a VLAN isn't isolated, because Calico uses it. The Services still work."
+         reachable on them. Or Cilium serves NodePorts on a VIP, or a VLAN isn't isolated because Calico uses it. The \
+         Services still work."
         "`nft list table ip purelb-ports` on the node"
         "The message says what to change. `openNodePorts: true` in a ServiceGroup accepts open ports on its addresses.";
     PLB220 Error [] "several nodes hold the control-plane VIP"
@@ -300,8 +301,8 @@ codes! {
         "The Nodes belong to a distribution whose defaults conflict with the installation or with a pool. The API does \
          not show these settings. A warning about a pool on Talos or MicroK8s ends when a Service has such an address."
         "`kubectl get nodes -o wide --show-labels` shows the distribution."
-        "Follow the recipe for [Talos](platform-guides.md#talos), [MicroK8s](platform-guides.md#microk8s) or \
-         [OpenShift](platform-guides.md#openshift).";
+        "Follow the recipe for [k3s](platform-guides.md#k3s), [Talos](platform-guides.md#talos), \
+         [MicroK8s](platform-guides.md#microk8s) or [OpenShift](platform-guides.md#openshift).";
     PLB227 Note [] "settings of the distribution were not checked"
         [HarmsOnApply]
         "Some clusters of this distribution need a setting that the API does not show, such as a firewall rule."
