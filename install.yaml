@@ -273,7 +273,8 @@ spec:
                           hidden:
                             description: |-
                               Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
-                              program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+                              program would mistake the VIP for the node IP. false also keeps IPv6 VIPs from being hidden, and on Talos
+                              keeps the global scope of routed VIPs.
                             type: boolean
                           noPrefixRoute:
                             description: |-
@@ -732,7 +733,8 @@ spec:
                           hidden:
                             description: |-
                               Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
-                              program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+                              program would mistake the VIP for the node IP. false also keeps IPv6 VIPs from being hidden, and on Talos
+                              keeps the global scope of routed VIPs.
                             type: boolean
                           noPrefixRoute:
                             description: |-
@@ -1206,15 +1208,17 @@ spec:
                   type: string
                 type: array
               hiding:
-                description: Present if the node has a reason to hide local IPv4 VIPs.
+                description: Present if the node has a reason to hide local VIPs.
                 properties:
                   obstacle:
-                    description: "Why some or all of those VIPs can't be hidden: `ArpIgnore`, `CalicoMethod`, `CalicoUnreadable` or `NoLink`."
+                    description: |-
+                      Why some or all of those VIPs can't be hidden: `ArpIgnore`, `NoLinkLocalAddress`, `CalicoMethod`,
+                      `CalicoUnreadable` or `NoLink`.
                     type: string
                   reason:
                     description: |-
-                      `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `Talos` or
-                      `CalicoFirstFound`. The last two apply only to some VIPs.
+                      `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `TalosControlPlane`,
+                      `KubeSpan`, `Talos`, `K3s` or `CalicoFirstFound`. The last three apply only to some VIPs.
                     type: string
                 type: object
               interfaces:

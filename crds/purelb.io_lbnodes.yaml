@@ -274,15 +274,17 @@ spec:
                   type: string
                 type: array
               hiding:
-                description: Present if the node has a reason to hide local IPv4 VIPs.
+                description: Present if the node has a reason to hide local VIPs.
                 properties:
                   obstacle:
-                    description: "Why some or all of those VIPs can't be hidden: `ArpIgnore`, `CalicoMethod`, `CalicoUnreadable` or `NoLink`."
+                    description: |-
+                      Why some or all of those VIPs can't be hidden: `ArpIgnore`, `NoLinkLocalAddress`, `CalicoMethod`,
+                      `CalicoUnreadable` or `NoLink`.
                     type: string
                   reason:
                     description: |-
-                      `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `Talos` or
-                      `CalicoFirstFound`. The last two apply only to some VIPs.
+                      `Configured`, `AdoptedByCalico`, `AdoptedByFlannel`, `AdoptedByKubelet`, `MicroK8s`, `TalosControlPlane`,
+                      `KubeSpan`, `Talos`, `K3s` or `CalicoFirstFound`. The last three apply only to some VIPs.
                     type: string
                 type: object
               interfaces:

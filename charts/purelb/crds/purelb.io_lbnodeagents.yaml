@@ -260,7 +260,8 @@ spec:
                           hidden:
                             description: |-
                               Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
-                              program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+                              program would mistake the VIP for the node IP. false also keeps IPv6 VIPs from being hidden, and on Talos
+                              keeps the global scope of routed VIPs.
                             type: boolean
                           noPrefixRoute:
                             description: |-
@@ -719,7 +720,8 @@ spec:
                           hidden:
                             description: |-
                               Hide IPv4 VIPs from the node's other programs, on the link dummy-vip0, which stays down. Default: only where a
-                              program would mistake the VIP for the node IP. On Talos, false also keeps the global scope of routed VIPs.
+                              program would mistake the VIP for the node IP. false also keeps IPv6 VIPs from being hidden, and on Talos
+                              keeps the global scope of routed VIPs.
                             type: boolean
                           noPrefixRoute:
                             description: |-
