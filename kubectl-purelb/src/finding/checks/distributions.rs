@@ -101,7 +101,7 @@ pub(crate) fn check_prerequisites(view: &ClusterView<'_>) -> impl Iterator<Item 
 }
 
 /// Reports the VIPs that an upgrade hides. Up to 0.13.0, the agents hid only those below the node IP. The API doesn't
-/// show whether a node has KubeSpan, so workers get only a note.
+/// show whether a node has `KubeSpan`, so workers get only a note.
 pub(super) fn check_talos_upgrade(view: &ClusterView<'_>) -> Option<Finding> {
     let has_visible_vips = |agent: &&AgentView<'_>| {
         let hiding = agent.status.and_then(|status| status.hiding.as_ref());
