@@ -153,6 +153,8 @@ async fn command(lab: &Lab, node: &LabNode, directory: &Path, line: &str) -> Res
         ("FELIX_LOGSEVERITYSYS", "None"),
         ("FELIX_USAGEREPORTINGENABLED", "false"),
         ("FELIX_XDPENABLED", "false"),
+        // There are no eBPF programs to clean up, and a Felix that was built without cgo would crash while it tries.
+        ("FELIX_DebugSkipCTLBCleanup", "true"),
     ];
 
     // A test may have changed the DaemonSet's variables.
