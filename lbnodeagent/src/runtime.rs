@@ -147,9 +147,7 @@ async fn run_event_loop(
     };
 
     host.spawn_input_sources();
-    tokio::spawn(host_ports::keep_services_first());
-    tokio::spawn(host.port_filter.clone().keep_lease(host.announcer.clone()));
-    tokio::spawn(host.yield_lease.clone().keep(host.announcer.clone()));
+    host.spawn_table_upkeep();
     let mut join_loop = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
 
     let gossip_metrics = metrics.gossip.clone();
@@ -456,6 +454,13 @@ impl LinuxHost<'_> {
         self.spawn_api_watches();
         self.spawn_claim_listener();
         self.spawn_holder_listener();
+    }
+
+    /// Starts the tasks that keep the rule order and the tables' leases intact between steps.
+    fn spawn_table_upkeep(&self) {
+        tokio::spawn(host_ports::keep_services_first());
+        tokio::spawn(self.port_filter.clone().keep_lease(self.announcer.clone()));
+        tokio::spawn(self.yield_lease.clone().keep(self.announcer.clone()));
     }
 
     /// Starts all watches. The agent only emits events about unreadable fields in EndpointSlices, because the allocator
