@@ -639,7 +639,7 @@ mod tests {
             unnumbered_macs in proptest::collection::btree_set(any::<Mac>(), 0..6),
         ) {
             let anycast_subnets = subnets.iter().chain(&unnumbered_subnets).step_by(3).copied().collect();
-            let meta = NodeMeta { subnets, unnumbered_subnets, unnumbered_macs, anycast_subnets, ..NodeMeta::default() };
+            let meta = NodeMeta { anycast_subnets, subnets, unnumbered_subnets, unnumbered_macs, ..NodeMeta::default() };
             let encoded = meta.encode();
             let decoded = NodeMeta::decode(&encoded.bytes).unwrap();
 
