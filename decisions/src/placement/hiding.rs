@@ -108,7 +108,7 @@ pub enum Platform {
         node_ip: IpAddr,
         /// etcd listens on every visible address in its subnets, and restarts when they change.
         is_control_plane: bool,
-        /// KubeSpan routes every visible address of another node through WireGuard.
+        /// `KubeSpan` routes every visible address of another node through its tunnel.
         has_kubespan: bool,
     },
     /// k3s takes the node IP from this uplink. See [`k3s_node_ip_interface`].

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// The label that MicroK8s gives to its Nodes.
 pub const MICROK8S_LABEL: &str = "microk8s.io/cluster";
-/// The WireGuard link of Talos's KubeSpan.
+/// The tunnel that Talos's `KubeSpan` feature creates between nodes.
 pub const KUBESPAN_INTERFACE: &str = "kubespan";
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// A JSON list with the flags from k3s's configuration files, followed by those from its command line.
