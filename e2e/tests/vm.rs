@@ -5,6 +5,7 @@
 //! minutes on a quiet machine.
 
 mod bond;
+mod cilium;
 mod hidden_vips;
 mod hung_pod;
 
