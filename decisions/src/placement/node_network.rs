@@ -158,7 +158,7 @@ impl NodeNetwork {
         assigned.map(|range| range.link).or_else(|| links.find(has_subnet))
     }
 
-    /// Those of `subnets` in which this node's VIPs are anycast addresses.
+    /// Returns the subnets in which this node's VIPs are anycast addresses.
     pub fn anycast_subnets(&self, subnets: impl Iterator<Item = IpNet>) -> BTreeSet<IpNet> {
         let is_hidden = |subnet: &IpNet| {
             self.uplink_of(subnet.addr())

@@ -98,8 +98,8 @@ impl AnycastAddresses {
         }
     }
 
-    /// Fills in the `anycast_link` of the node's addresses. Leaves the VIPs that are no longer among them, because they
-    /// have expired or another program has removed them.
+    /// Fills in the `anycast_link` of the node's addresses. If a VIP has expired or another program has removed it,
+    /// this also ends its anycast address.
     pub(super) fn reconcile(&mut self, addresses: &mut [KernelAddress]) {
         let mut missing: BTreeSet<(u32, IpAddr)> = self.joined.keys().copied().collect();
         for address in addresses {
