@@ -215,6 +215,13 @@ fn crash_breaks_no_connection_and_a_local_vip_follows_its_pod() -> Result<()> {
         cluster.check_answers(&[SINGLE_POD_VIP], false).await?;
         cluster.check_new_clients(&[SINGLE_POD_VIP]).await?;
 
+        // The only Pod returns to w11, which no longer answers for the VIP.
+        cluster.fixture.start_pod("returned", "single", "w11").await?;
+        lab.kubectl(["delete", "pod", "moved"]).await?;
+        sleep(EARLY / 5).await;
+        cluster.check_answers(&[SINGLE_POD_VIP], false).await?;
+        cluster.check_new_clients(&[SINGLE_POD_VIP]).await?;
+
         cluster.restart_agent("w11").await?;
         cluster.wait_until_back(&VIPS).await?;
         check_alive(&mut sessions, "after the agent's return")?;

@@ -61,6 +61,7 @@ use linux::kernel::{AddressChange, DummyLink, KernelError, KernelSnapshot, Kerne
 use linux::neighbor::frame::Mac;
 use linux::router_solicitation::LinkPrefix;
 use liveness::gossip::{HolderMessage, LiveMembers, NodeMeta};
+use liveness::timers::YIELDED_START_TIMEOUT;
 
 use self::config_selector::ConfigSelector;
 use self::context::Context;
@@ -344,7 +345,8 @@ impl Agent {
         self.renew_vips(host).await;
 
         if is_full_sync {
-            self.jobs.set_exit_probes(self.peers.exit_probes(&self.ctx));
+            let probes = self.peers.exit_probes(&self.ctx, self.vips.replaced_owners());
+            self.jobs.set_exit_probes(probes);
         }
         self.sync_table(host, OwnedTable::Yield).await;
         self.update_dataplane(host, is_full_sync).await;
@@ -483,6 +485,14 @@ impl Agent {
             let is_answering = has_vips && !self.vips.has_yielded();
             self.participation.set_answering(is_answering, &mut self.effects);
         }
+        if self.vips.has_yielded() {
+            let deadline = Uptime::ZERO + YIELDED_START_TIMEOUT;
+            if self.ctx.now.uptime < deadline {
+                self.effects.requeue_all(deadline);
+            } else {
+                self.participation.set_answering(true, &mut self.effects);
+            }
+        }
         self.peers.update_allowlist(&self.ctx, &mut self.effects);
         self.calico.start_watch(&self.ctx, &mut self.effects);
         let is_informed = self.ctx.cluster.is_synced() && !self.calico.delays_joining(&self.ctx, &mut self.effects);
@@ -522,6 +532,7 @@ impl Agent {
             reserved,
         };
         self.place_vips(host, &last_sync, ReconcileScope::All).await;
+        self.sync_table(host, OwnedTable::Yield).await;
         let visibility =
             tables::traffic_inputs::visibility(self.port_filter.has_kube_proxy(), &last_sync.network.kernel);
         tables::traffic_inputs::send_visibility(&self.ctx, visibility, &mut self.effects);
@@ -533,7 +544,7 @@ impl Agent {
             handback_count: self.vips.handback_count(),
             advertises_nothing: self.ctx.job_results.unadvertised.len() >= routed_count.max(1),
             advertises_all: self.ctx.job_results.sessions.is_some() && self.ctx.job_results.unadvertised.is_empty(),
-            ..self.dsr.complete_meta(&self.ctx, local.meta)
+            ..complete_meta(&self.ctx, &self.dsr, local.meta)
         };
         self.participation.publish_meta(meta, &mut self.effects);
         self.update_status(&last_sync.network, Some(&last_sync.config));
@@ -762,10 +773,7 @@ impl Agent {
         self.sync_table(host, OwnedTable::Tunnel).await;
         self.dsr.schedule_removals(&self.ctx, &mut self.effects);
         self.dsr.report_status(&self.ctx, &mut self.effects);
-        let add_tables = |meta| NodeMeta {
-            yields_vips: self.ctx.tables.has_table(OwnedTable::Yield),
-            ..self.dsr.complete_meta(&self.ctx, meta)
-        };
+        let add_tables = |meta| complete_meta(&self.ctx, &self.dsr, meta);
         let flags = self.participation.election_flags();
         self.participation.amend_meta(add_tables, &mut self.effects);
         if self.participation.election_flags() != flags {
@@ -992,5 +1000,13 @@ impl Agent {
             targets.retain(|it| !last_sync.blocks_takeovers_on(it.link) || self.ctx.hears_peer_on(it.link));
         }
         host.execute(effect).await;
+    }
+}
+
+/// Adds the state of the nftables tables to the metadata that this node gossips.
+fn complete_meta(ctx: &Context, dsr: &DsrController, meta: NodeMeta) -> NodeMeta {
+    NodeMeta {
+        yields_vips: ctx.tables.has_table(OwnedTable::Yield),
+        ..dsr.complete_meta(ctx, meta)
     }
 }

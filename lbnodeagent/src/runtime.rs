@@ -16,6 +16,7 @@ use daemon::{
 };
 use dataplane::dsr::DsrCheckResult;
 use dataplane::dsr::health::HopProbe;
+use dataplane::owned_table::OwnedTable;
 use dataplane::port_filter::writer::PortFilterWriter;
 use dataplane::return_routing::{arp_check, gateway_check};
 use dataplane::table_change::{TableChange, read_fingerprint};
@@ -217,8 +218,11 @@ fn start_agent(host: &LinuxHost<'_>, settings: AgentSettings, metrics: AgentMetr
     agent.handle_input(host.now(), AgentInput::PreviousPeers(dsr::nft::read_peers()));
 
     // The node answers for its VIPs again at once, because the peers that took them may be gone too.
+    let has_table = OwnedTable::Yield
+        .read_fingerprint()
+        .is_ok_and(|found| !found.0.is_empty());
+    host.yield_lease.set_active(has_table);
     let yielded = yielding::nft::read_yielded().unwrap_or_default();
-    host.yield_lease.set_active(!yielded.is_empty());
     agent.handle_input(host.now(), AgentInput::YieldedVips(yielded));
     agent
 }
@@ -460,7 +464,7 @@ impl LinuxHost<'_> {
     fn spawn_table_upkeep(&self) {
         tokio::spawn(host_ports::keep_services_first());
         tokio::spawn(self.port_filter.clone().keep_lease(self.announcer.clone()));
-        tokio::spawn(self.yield_lease.clone().keep(self.announcer.clone()));
+        tokio::spawn(self.yield_lease.clone().renew_forever(self.announcer.clone()));
     }
 
     /// Starts all watches. The agent only emits events about unreadable fields in EndpointSlices, because the allocator

@@ -29,8 +29,8 @@ pub enum OwnedTable {
     /// Guards the tunnel between racks. The tunnel's links are treated as part of this table.
     #[strum(serialize = "purelb-tunnel")]
     Tunnel,
-    /// Stops the answers for VIPs that peers take over while this node has no agent. The `arp` table of this name is
-    /// treated as part of it.
+    /// Stops answering ARP and NDP for VIPs that peers take over while this node has no agent. The `arp` table of this
+    /// name is treated as part of it.
     #[strum(serialize = "purelb-yield")]
     Yield,
 }

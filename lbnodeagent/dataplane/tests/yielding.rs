@@ -56,7 +56,11 @@ impl Segment {
         apply(&YieldChange::Replace(YieldElements { vips, peers })).unwrap();
         let lease = YieldLease::default();
         lease.set_active(true);
-        tokio::spawn(lease.clone().keep(Arc::new(NeighborAnnouncer::open().unwrap())));
+        tokio::spawn(
+            lease
+                .clone()
+                .renew_forever(Arc::new(NeighborAnnouncer::open().unwrap())),
+        );
         Self {
             neighbor,
             far_link,

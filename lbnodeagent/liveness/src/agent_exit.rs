@@ -24,13 +24,13 @@ pub const CONTROL_PORT: u16 = 7932;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(150);
 const PROBE_PAUSE: Duration = Duration::from_millis(150);
 
-/// One run of an agent.
+/// A probe for one agent process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExitProbe {
     pub node: String,
     pub generation: u64,
     pub address: IpAddr,
-    /// Whether the node should have the yield table. Without it, a refusal is all the evidence there is.
+    /// Whether the node should have the yield table. Without the table, a refusal alone counts.
     pub has_table: bool,
 }
 

@@ -49,7 +49,7 @@ impl MemberRecord {
         }
     }
 
-    /// An agent that stops in order removes its yield table.
+    /// An agent that shuts down gracefully removes its yield table.
     const fn yields_vips(&self) -> bool {
         self.meta.yields_vips && !self.meta.keeps_addresses
     }

@@ -67,6 +67,9 @@ pub const ISOLATION_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 pub const JOIN_DELAY: Duration = Duration::from_millis(300);
 /// How long a starting agent waits to find other members before it assumes that it is alone.
 pub const MEMBER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// If its node has yielded VIPs, a starting agent ignores probes for at most this long. Peers then release those VIPs,
+/// even if the agent is still waiting for the API server.
+pub const YIELDED_START_TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long after it joins the elections, a node counts other starting nodes as candidates. This is longer than a
 /// configuration change takes to reach all nodes.
 pub const NEWCOMER_PERIOD: Duration = Duration::from_secs(5);
@@ -120,6 +123,7 @@ mod tests {
             (FIRST_PROBE_GRACE, AGENT_RESTART_GRACE, "a killed agent gets no time to restart"),
             (MEMBER_WAIT_TIMEOUT + JOIN_DELAY, AGENT_RESTART_GRACE, "a restarted agent loses its VIPs while it joins"),
             (YIELD_LEASE_TIMEOUT, AGENT_RESTART_GRACE, "a peer takes a VIP that its owner does not yield yet"),
+            (MEMBER_WAIT_TIMEOUT + JOIN_DELAY, YIELDED_START_TIMEOUT, "peers release VIPs before their owner takes them"),
             (AGENT_RESTART_GRACE, DEPARTED_RETENTION, "a node is forgotten as soon as it loses its VIPs"),
             (retained_lifetime, AGENT_REPLACEMENT_GRACE, "a peer takes a VIP that a node without an agent still has"),
             (link_check, HANDOVER_DELAY, "a link check delays a planned move until the VIP is gone"),

@@ -32,6 +32,8 @@ fn options(seed: u64, arp: ArpHandling, script: &[(Duration, SimEvent)]) -> SimO
             links: if seed.is_multiple_of(3) { 1 } else { 2 },
             is_unnumbered: seed % 3 == 2,
             has_ipv6: false,
+            // Only the failure detector can then move the VIPs of a killed agent.
+            has_yield_rules: false,
             arp,
             script: script.leak(),
             ..Topology::PLAIN

@@ -404,6 +404,8 @@ fn killed_agent(nodes: usize, topology: Topology) -> SimOptions {
     options(
         nodes,
         Topology {
+            // The peers keep probing the node's kernel instead of taking over.
+            has_yield_rules: false,
             script: SCRIPT,
             ..topology
         },

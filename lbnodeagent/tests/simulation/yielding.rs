@@ -125,15 +125,31 @@ fn local_vip_stays_with_its_only_pod_and_then_follows_it() {
 }
 
 #[test]
-fn agent_that_returns_without_the_api_server_answers_for_yielded_vips() {
+fn agent_that_returns_without_the_api_server_gets_its_vips_back() {
     for_clusters(Network::Flat.topology(), |sim, owner| {
         let vip = sim.vips()[0];
         sim.inject(Fault::NoApi, owner, MS, LONG);
         sim.inject(Fault::Kill, owner, MS, 5 * SECOND);
-        sim.run_for(20 * SECOND);
+        sim.run_for(6 * SECOND);
         assert!(sim.answers_for(owner, vip), "seed {}", sim.seed);
+
+        // Without preemption, the new owner keeps the VIP.
+        sim.run_for(10 * SECOND);
+        assert!(sim.holders(vip) == [owner] || !sim.preempt, "seed {}", sim.seed);
         sim.run_for(LONG);
         sim.run_until_converged(10 * SECOND);
-        assert_eq!(sim.longest_outage, Duration::ZERO, "seed {}", sim.seed);
+    });
+}
+
+#[test]
+fn node_never_yields_while_its_new_agent_waits_for_the_api_server() {
+    for_clusters(Network::Flat.topology(), |sim, owner| {
+        sim.inject(Fault::NoApi, owner, MS, LONG);
+        sim.inject(Fault::Kill, owner, MS, 300 * MS);
+        sim.run_for(5 * SECOND);
+        let (vip, peer) = (sim.vips()[0], (owner + 1) % sim.nodes.len());
+        sim.broadcast_claim(peer, vip);
+        sim.run_for(SECOND);
+        assert!(sim.answers_for(owner, vip), "seed {}", sim.seed);
     });
 }

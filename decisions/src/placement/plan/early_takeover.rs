@@ -1,6 +1,11 @@
 //! Decides whether a VIP leaves a node without an agent before the wait for a new agent has ended.
 
-use super::{CandidateNode, ManagedService, Placement, PlanInput, SharedVip, connections_can_follow, fits_dsr_table};
+use std::net::IpAddr;
+
+use super::{
+    CandidateNode, DepartureAge, ManagedService, MemberState, Placement, PlanInput, SharedVip, connections_can_follow,
+    fits_dsr_table,
+};
 
 /// Whether the departed node `name` loses a VIP that it would otherwise keep. `is_held` says whether this node has the
 /// VIP, and `successor` finds the node that would get it.
@@ -9,32 +14,42 @@ pub(super) fn loses_vip<'a>(
     shared: &SharedVip<'_>,
     (name, node): (&str, &CandidateNode),
     is_held: bool,
-    successor: impl FnOnce() -> Option<&'a str>,
+    successor: impl FnOnce() -> Option<(&'a str, &'a CandidateNode)>,
 ) -> bool {
-    if !node.has_exited {
-        return false;
-    }
-    if node.holds_as_anycast(shared.ip) {
-        return true;
+    // The owner yields only to peers that yield too.
+    let can_move =
+        |(successor, it): (&str, &CandidateNode)| it.yields_vips && can_move_safely(input, shared, name, successor);
+    has_stopped_answering(input, shared.ip, (name, node))
+        || (node.has_exited && node.yields_vips && (is_held || successor().is_some_and(can_move)))
+}
+
+/// Whether a departed node no longer answers for a VIP, even if it has the address and the Service names it as the owner.
+pub(super) fn has_stopped_answering(input: &PlanInput<'_>, vip: IpAddr, (name, node): (&str, &CandidateNode)) -> bool {
+    // A new agent restores an anycast VIP only when it joins the elections, for which it needs the API server.
+    let is_slow_to_start = node.is_restarting && node.state != MemberState::Departed(DepartureAge::JustNow);
+    if node.holds_as_anycast(vip) {
+        return node.has_exited || is_slow_to_start;
     }
 
-    // The node doesn't answer for a VIP that has moved, even if the Service still names it as the owner.
-    let previous = input.previous_placements.get(&shared.ip);
-    let has_moved = is_held || matches!(previous, Some(Placement::OtherNode(owner)) if owner != name);
-    node.yields_vips && (has_moved || successor().is_some_and(|successor| is_harmless(input, shared, name, successor)))
+    node.has_exited
+        && node.yields_vips
+        && match input.previous_placements.get(&vip) {
+            Some(Placement::Local(_)) => true,
+            Some(Placement::OtherNode(owner)) => owner != name,
+            _ => false,
+        }
 }
 
 /// Whether all connections survive the move, and the successor can serve new ones.
-fn is_harmless(input: &PlanInput<'_>, shared: &SharedVip<'_>, owner: &str, successor: &str) -> bool {
+fn can_move_safely(input: &PlanInput<'_>, shared: &SharedVip<'_>, owner: &str, successor: &str) -> bool {
     let has_dsr = |service| {
         fits_dsr_table(&shared.services) && shared.forwarding.is_reliable(shared.policy.dsr_mode(service), service)
     };
     // If the owner has a `Local` Service's only Pods, a move would just add a hop.
     let is_served = |service: &ManagedService, has_dsr: bool| {
         !service.is_traffic_local
-            || service.endpoint_nodes.is_empty()
             || service.has_endpoint_on(successor)
-            || (has_dsr && service.endpoint_nodes.iter().any(|node| node != owner))
+            || (has_dsr && *service.endpoint_nodes != [owner])
     };
 
     // The owner only yields to an announcement.

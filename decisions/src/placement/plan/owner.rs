@@ -56,8 +56,7 @@ pub(super) fn place_local(
     {
         let successor = || {
             let mut ranking = holders.iter().copied().chain(rank_by_health(input, shared));
-            let (name, _) = ranking.find(|(name, node)| election.is_alive(name, node))?;
-            Some(name)
+            ranking.find(|(name, node)| election.is_alive(name, node))
         };
         if loses_vip(input, shared, (owner.0, owner.1), is_in_kernel, successor) {
             election.last_owner = None;

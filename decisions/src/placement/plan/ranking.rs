@@ -4,9 +4,11 @@ use std::net::IpAddr;
 
 use smol_str::SmolStr;
 
+use super::early_takeover::has_stopped_answering;
 use super::pod_preference::PodPreference;
 use super::{CandidateNode, ManagedService, PlanInput, SharedVip, fits_dsr_table};
 use crate::placement::election;
+use crate::placement::peer_state::{PeerState, has_peer_state};
 
 /// Ranks the nodes that may announce a Service's local VIP, as the agents do. With `preempt: false`, the VIP's holder
 /// wins regardless of its rank.
@@ -81,6 +83,11 @@ fn ranked_candidates<'a: 's, 's>(
     if shared.services.iter().any(|service| wants_endpoint_node(service)) {
         let nodes = input.candidates.iter().map(|(name, node)| (name.as_str(), node));
         let mut served: Vec<_> = nodes.filter(is_selected).collect();
+        // If a node that no longer answers for the VIP has the only Pods, another node must announce it.
+        served.retain(|(name, node)| {
+            let has_agent = || !node.is_restarting && has_peer_state(input.peer_states, name, PeerState::Agent);
+            !has_stopped_answering(input, vip, (name, node)) || has_agent()
+        });
         shared.retain_endpoint_nodes(&mut served, |(name, _)| name, wants_endpoint_node);
         sort(&mut served);
         return Box::new(served.into_iter());

@@ -75,7 +75,7 @@ impl YieldLease {
     }
 
     /// Renews the lease until the future is dropped.
-    pub async fn keep(self, socket: Arc<NeighborAnnouncer>) {
+    pub async fn renew_forever(self, socket: Arc<NeighborAnnouncer>) {
         loop {
             if self.0.load(Ordering::Relaxed) {
                 for table in all_tables() {

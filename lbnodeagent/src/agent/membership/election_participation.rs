@@ -329,6 +329,7 @@ impl ElectionParticipation {
             unnumbered_subnets: meta.unnumbered_subnets.clone(),
             is_withdrawn: eligibility.is_withdrawn(),
             has_no_daemon: meta.has_no_daemon,
+            yields_vips: meta.yields_vips,
             ..CandidateNode::default()
         };
         Some(LocalMember {

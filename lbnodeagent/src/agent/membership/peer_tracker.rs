@@ -15,7 +15,9 @@ use ipnet::IpNet;
 use liveness::agent_exit::ExitProbe;
 use liveness::blocked_probe_port::BlockedPortDetector;
 use liveness::candidates::MemberHistory;
-use liveness::detector::{PeerState, PeerStates, PeerVips, ProbeAssignment, ProbeMode, ProbeTarget, ProbeTargets};
+use liveness::detector::{
+    PeerState, PeerStates, PeerVips, ProbeAssignment, ProbeMode, ProbeTarget, ProbeTargets, has_peer_state,
+};
 use liveness::gossip::AllowedNodeAddresses;
 use liveness::isolation::{ContactEvidence, GossipSilenceDetector, IsolationAction, IsolationTracker};
 use liveness::link_damping::{LinkDamper, PeerPresence};
@@ -184,16 +186,19 @@ impl PeerTracker {
         candidates
     }
 
-    /// Returns a probe for each departed owner whose standby is this node, and whose kernel replies without its agent.
-    pub(crate) fn exit_probes(&self, ctx: &Context) -> impl Iterator<Item = ExitProbe> {
+    /// Returns a probe for each departed owner whose kernel replies without its agent, if this node is its standby or has
+    /// `replaced` it for a VIP.
+    pub(crate) fn exit_probes<'a>(
+        &'a self,
+        ctx: &'a Context,
+        mut replaced: BTreeSet<&'a String>,
+    ) -> impl Iterator<Item = ExitProbe> {
         let view = &ctx.peer_view;
-        let silent = self.owner_targets.keys().filter(|target| {
-            view.peer_states.get(target) == Some(&PeerState::Node) && !view.live_members.contains_key(&target.node)
+        replaced.extend(self.owner_targets.keys().map(|target| &target.node));
+        let departed = replaced.into_iter().filter(|name| {
+            !view.live_members.contains_key(*name) && has_peer_state(&view.peer_states, name, PeerState::Node)
         });
-        let nodes: BTreeSet<&String> = silent.map(|target| &target.node).collect();
-        nodes
-            .into_iter()
-            .filter_map(|name| self.departed.exit_probe(ctx.now.uptime, name))
+        departed.filter_map(|name| self.departed.exit_probe(ctx.now.uptime, name))
     }
 
     pub(crate) fn record_exit(&mut self, probe: &ExitProbe) {

@@ -130,6 +130,11 @@ impl VipOwnerTracker {
         self.handback_count
     }
 
+    /// The nodes whose VIPs this node holds because they seemed dead.
+    pub(super) fn replaced_owners(&self) -> BTreeSet<&String> {
+        self.presumed_dead.values().collect()
+    }
+
     pub(super) fn has_owner(&self, ip: IpAddr) -> bool {
         self.by_vip.contains_key(&ip)
     }

@@ -161,6 +161,11 @@ impl VipPlanner {
         self.owners.handback_count()
     }
 
+    /// See [`VipOwnerTracker::replaced_owners`].
+    pub(crate) fn replaced_owners(&self) -> BTreeSet<&String> {
+        self.owners.replaced_owners()
+    }
+
     pub(crate) fn has_taken_over_since(&self, since: Uptime) -> bool {
         self.last_takeover_at >= Some(since)
     }
@@ -210,6 +215,7 @@ impl VipPlanner {
     /// Records the VIPs that the previous agent has left on this node.
     pub(crate) fn start(&mut self, ctx: &Context, delay: &TakeoverDelay, kernel: &KernelSnapshot) {
         self.holders.start(ctx, delay, kernel);
+        self.yielded = &self.yielded & &kernel.managed_addresses().map(|address| address.ip).collect();
     }
 
     pub(crate) fn set_yielded(&mut self, vips: BTreeSet<IpAddr>) {

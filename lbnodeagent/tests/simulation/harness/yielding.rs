@@ -59,10 +59,10 @@ impl Simulation {
         }
     }
 
-    /// Returns the yielded VIPs to an agent that starts. If there are any, it renews the lease.
+    /// Returns the yielded VIPs to an agent that starts, and that renews the lease from now on.
     pub(crate) fn inherit_yield_table(&mut self, node: usize) -> BTreeSet<IpAddr> {
         let node = &mut self.nodes[node];
-        let Some(table) = node.yield_table.as_mut().filter(|table| !table.yielded.is_empty()) else {
+        let Some(table) = node.yield_table.as_mut() else {
             return BTreeSet::new();
         };
         table.writer = node.generation;
