@@ -505,7 +505,8 @@ pub struct AnnouncedAddress {
     pub hidden: Option<String>,
 }
 
-/// Why a node hides local VIPs from its other programs. In each field, IPv4 takes precedence.
+/// Why a node hides local VIPs from its other programs. If both IP families have a reason or an obstacle, the
+/// one for IPv4 is shown.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HidingStatus {
