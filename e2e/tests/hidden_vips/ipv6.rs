@@ -10,6 +10,7 @@ use e2e::{
     wait_until,
 };
 use serde_json::json;
+use tokio::time::sleep;
 
 use super::{check_link, one_node, options, wait_for_explanation, wait_for_link, wait_for_link_removal};
 use crate::calico_detection::check_first_found_takes_real_ips;
@@ -17,8 +18,8 @@ use crate::conflicts::{send_frame, wait_for_conflict_events};
 use crate::distributions::set_internal_ips;
 use crate::fixtures::calico::{FIRST_FOUND, annotate_node, annotate_real_ips, apply_calico_node};
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, PROBE_MARGIN, WAIT_TIMEOUT, dual_stack_group, exclude_node, get_field, include_node,
-    wait_for_announced_reason, wait_for_ready_agent, wait_for_sole_holder,
+    KubectlQuery, LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_MARGIN, WAIT_TIMEOUT, dual_stack_group, exclude_node,
+    get_field, include_node, proxy_kubeconfig, wait_for_announced_reason, wait_for_ready_agent, wait_for_sole_holder,
 };
 use crate::ports::wait_for_open_ports;
 use crate::vlan::calico::{move_pod_network, start_pods, wait_for_pod_network};
@@ -174,6 +175,16 @@ pub(crate) async fn check_moving_vips(lab: &Lab, calico: Option<CniPlugin>) -> R
         wait_for_w11().await?;
         check_sessions(&mut sessions)?;
     }
+
+    // An agent that returns at once but can't reach the API server must not leave the VIPs unanswered.
+    let kubeconfig = lab.service_account_kubeconfig("purelb", "lbnodeagent").await?;
+    let (proxy, kubeconfig) = proxy_kubeconfig(lab, &kubeconfig)?;
+    proxy.cut();
+    agent.kill().await?;
+    lab.start_agent_with_env("w11", &[("KUBECONFIG", &kubeconfig)]).await?;
+    sleep(MAX_FAILOVER_TIME).await;
+    wait_for_service(lab, None).await?;
+    check_sessions(&mut sessions)?;
     check_calico(lab, calico.is_some(), &pod_ips).await
 }
 
