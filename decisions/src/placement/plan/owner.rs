@@ -117,7 +117,7 @@ pub(super) fn place_local(
     // A released VIP stays in the kernel for a moment, but with `preempt: false` it no longer counts as held. Taking it
     // back is then a new takeover.
     let is_released = prefers_holder && !input.holders.local.vips.contains(&vip);
-    // A hidden VIP that could stay only by moving into Calico's sight doesn't count as held either.
+    // If a hidden IPv6 VIP can no longer be hidden, the node gives it up, because Calico would adopt it on the uplink.
     let is_exposed = ipv6_block.is_some() && subnets.has_hidden(vip);
     decide_placement(winner, access, is_in_kernel && !is_released && !is_exposed)
 }
