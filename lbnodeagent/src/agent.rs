@@ -640,7 +640,7 @@ impl Agent {
             return Ok(None);
         };
 
-        let needs_veth_pair = self.config_selector.review_dummy_kind(&config, &kernel);
+        let needs_veth_pair = self.config_selector.should_replace_dummy(&config, &kernel);
         if needs_veth_pair || !self.config_selector.is_dummy_ready(&config, &kernel) {
             let name = &config.dummy_interface;
             if let Some(link) = self.ensure_dummy(host, name, needs_veth_pair) {

@@ -41,7 +41,7 @@ pub(crate) struct MoveRisk<'a> {
     nodes: BTreeSet<&'a str>,
     /// The `Local` Services, which fail if their Pods move to these nodes.
     local_services: BTreeSet<&'a ServiceKey>,
-    /// Those of `local_services` whose Pods weren't read, and are therefore assumed to run anywhere.
+    /// The Services in `local_services` whose Pods weren't read. Their Pods are assumed to run anywhere.
     unread_services: BTreeSet<&'a ServiceKey>,
     /// The node that alone can announce the VIPs, if there is only one.
     sole_node: Option<&'a str>,

@@ -36,7 +36,7 @@ pub(crate) struct ConfigSelector {
     dummy_name: Option<String>,
     link_selection: Option<LinkSelection>,
     /// Whether the previous full sync found no Cilium on the node.
-    lacked_cilium: bool,
+    was_cilium_absent: bool,
 }
 
 impl ConfigSelector {
@@ -217,12 +217,12 @@ impl ConfigSelector {
     }
 
     /// Notes whether the node has Cilium, and returns whether the dummy interface must now become a veth pair.
-    pub(crate) fn review_dummy_kind(&mut self, config: &NodeConfig, kernel: &KernelSnapshot) -> bool {
-        let lacked_cilium = std::mem::replace(&mut self.lacked_cilium, !has_cilium(kernel));
-        has_cilium(kernel) && needs_veth_pair(kernel, &config.dummy_interface, lacked_cilium)
+    pub(crate) fn should_replace_dummy(&mut self, config: &NodeConfig, kernel: &KernelSnapshot) -> bool {
+        let was_cilium_absent = std::mem::replace(&mut self.was_cilium_absent, !has_cilium(kernel));
+        has_cilium(kernel) && needs_veth_pair(kernel, &config.dummy_interface, was_cilium_absent)
     }
 
-    /// Reports a dummy link that only its VIPs keep from being replaced, because Cilium serves node ports on one of them.
+    /// Reports a dummy link that can't be replaced while it has VIPs, because Cilium serves node ports on one of them.
     pub(crate) fn node_port_problem(
         &self,
         ctx: &Context,

@@ -135,7 +135,11 @@ fn agent_that_returns_without_the_api_server_gets_its_vips_back() {
 
         // Without preemption, the new owner keeps the VIP.
         sim.run_for(10 * SECOND);
-        assert!(sim.holders(vip) == [owner] || !sim.preempt, "seed {}", sim.seed);
+        assert!(
+            sim.holders(vip) == [owner] || !sim.topology().preempt,
+            "seed {}",
+            sim.seed
+        );
         sim.run_for(LONG);
         sim.run_until_converged(10 * SECOND);
     });
