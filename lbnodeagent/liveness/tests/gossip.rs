@@ -110,6 +110,8 @@ fn members_exchange_metadata() {
             advertises_all: true,
             has_outdated_view: true,
             has_tunnel: true,
+            yields_vips: true,
+            anycast_subnets: ["2001:db8::/64".parse().unwrap()].into(),
             health: std::collections::BTreeMap::new(),
             is_leaving: true,
             keeps_addresses: true,
