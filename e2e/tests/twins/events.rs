@@ -121,6 +121,11 @@ impl Step {
                 cluster.load_rules(target).await?;
                 start_proxy(cluster).await
             }
+            // `hidden: false` would make the agents withhold IPv6 VIPs from Calico.
+            Self::ToggleHiding if cluster.setups.has("calico-first-found") => {
+                lab.set_hidden((!cluster.setups.has("hidden-vips")).then_some(true))
+                    .await
+            }
             Self::ToggleHiding => lab.set_hidden(Some(!cluster.setups.has("hidden-vips"))).await,
         }
     }

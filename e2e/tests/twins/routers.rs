@@ -14,7 +14,7 @@ const NO_HOST_MAC: &str = "02:00:00:00:00:00";
 
 /// Without BFD, the hold time decides when routers stop using a dead node. This is the shortest that BGP allows.
 const BGP_TIMERS: &str = "hold time 3; connect delay time 1; connect retry time 1; error wait time 1, 2;";
-const NODE_PROTOCOLS: &str = "protocol direct { ipv4; ipv6; interface \"kube-lb0\"; }";
+const NODE_PROTOCOLS: &str = "protocol direct { ipv4; ipv6; interface \"kube-lb0\", \"dummy-lb0\"; }";
 const ROUTER_PROTOCOLS: &str = "protocol kernel { merge paths on; ipv4 { export all; }; }
     protocol kernel { merge paths on; ipv6 { export all; }; }";
 

@@ -1,5 +1,6 @@
 //! The table of host setups. A cluster has one combination of them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 use std::sync::LazyLock;
 
@@ -14,6 +15,10 @@ use crate::fixtures::host_scripts::{FORWARD_ONLY_DNAT, INPUT_ONLY_DOCUMENTED, ST
 /// The fewest clusters that can cover every pair: four sizes times three values of `rp_filter`. Each has a test.
 pub(super) const CLUSTER_COUNT: usize = 12;
 
+/// The search arranges this many lines of the table. Later lines must be optional setups that need no other. They are
+/// added to the clusters afterwards, so that a new row doesn't change the combinations that have been passing.
+const SEARCHED_LINES: usize = 14;
+
 /// A cluster has one setup of each line with several, by default the first. A setup on its own line is optional.
 /// Scripts run in this order, and a setup without scripts is applied by its name.
 #[rustfmt::skip]
@@ -22,8 +27,6 @@ static TABLE: LazyLock<Vec<Vec<Setup>>> = LazyLock::new(|| vec![
     vec![row("nftables"), row("iptables")],
     vec![row("excluded-control-plane").needs_any(&["three-nodes", "two-nodes", "two-racks"])],
     vec![row("hidden-vips")],
-    // Calico's default autodetection makes the agents hide IPv6 VIPs as anycast addresses.
-    vec![row("calico-first-found")],
     vec![row("second-nic").on(Stage::Switch, "for ip in $NODE_IPS; do add_card $(name_of $ip) 10.50.${ip#10.31.}/24; done")],
     vec![
         row("no-vlan"),
@@ -56,6 +59,8 @@ static TABLE: LazyLock<Vec<Vec<Setup>>> = LazyLock::new(|| vec![
     vec![row("network-policy").on(Stage::Rules, ADMIT_ONLY_CLIENTS)
         .breaks(|_, path| path.service.pods != Pods::HostNetwork && path.service.policy == Policy::Cluster)],
     vec![row("host-ports").on(Stage::Rules, ADD_HOST_PORTS)],
+    // Calico's default autodetection makes the agents hide IPv6 VIPs as anycast addresses.
+    vec![row("calico-first-found")],
 ]);
 
 /// Follows the helpers of `host_scripts`. The VLANs are those of [`super::services::Pool::vlan`]. The firewall also
@@ -194,11 +199,14 @@ impl Setups {
     /// Clusters that together have every possible pair of setups.
     pub(super) fn cover_pairs(seed: u64) -> Result<Vec<Self>> {
         let space = Space {
-            sizes: TABLE.iter().map(|line| line.len().max(2)).collect(),
+            sizes: TABLE[..SEARCHED_LINES].iter().map(|line| line.len().max(2)).collect(),
             is_valid: &|row| Self::from_row(row).is_valid(),
             masks: &|_, _| false,
         };
-        let rows = space.cover(space.pairs(), CLUSTER_COUNT, seed)?;
+        let mut rows = space.cover(space.pairs(), CLUSTER_COUNT, seed)?;
+        for line in &TABLE[SEARCHED_LINES..] {
+            add_optional_setup(&mut rows).with_context(|| format!("no clusters suit {}", line[0].name))?;
+        }
         Ok(rows.iter().map(Self::from_row).collect())
     }
 
@@ -272,6 +280,28 @@ impl Display for Setups {
     }
 }
 
+/// Adds a setup to as few clusters as possible, so that every other setup occurs both with and without it.
+fn add_optional_setup(rows: &mut [Row]) -> Option<()> {
+    let value = |mask: u32, cluster: usize| usize::from(mask >> cluster & 1 == 0);
+    let covers_pairs = |mask: &u32| {
+        let mut values = BTreeMap::<_, BTreeSet<_>>::new();
+        for (cluster, row) in rows.iter().enumerate() {
+            for setup in row.iter().enumerate() {
+                values.entry(setup).or_default().insert(value(*mask, cluster));
+            }
+        }
+        values.values().all(|values| values.len() == 2)
+    };
+
+    let mask = (0..1 << rows.len())
+        .filter(covers_pairs)
+        .min_by_key(|mask| mask.count_ones())?;
+    for (cluster, row) in rows.iter_mut().enumerate() {
+        row.push(value(mask, cluster));
+    }
+    Some(())
+}
+
 /// Puts the variables and helpers before a script. `node` is the node that runs it, if any.
 pub(super) fn with_prelude(script: &str, nodes: &[LabNode], node: Option<&LabNode>) -> String {
     let list = |item: fn(&LabNode) -> String| nodes.iter().map(item).collect::<Vec<_>>().join(" ");
@@ -295,6 +325,7 @@ pub(super) fn with_prelude(script: &str, nodes: &[LabNode], node: Option<&LabNod
 fn every_seed_covers_all_pairs_and_names_parse() -> Result<()> {
     for seed in 0..5 {
         for setups in Setups::cover_pairs(seed)? {
+            println!("seed {seed}: {setups}");
             assert_eq!(Setups::parse(&setups.to_string())?.to_string(), setups.to_string());
         }
     }
