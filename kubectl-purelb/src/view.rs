@@ -137,6 +137,11 @@ impl<'a> ClusterView<'a> {
             .filter(|(_, agent)| agent.liveness == AgentLiveness::Reporting)
     }
 
+    /// Whether no Bellwether agent runs yet, so that the changes that an installation brings still lie ahead.
+    pub(crate) fn is_new_installation(&self) -> bool {
+        self.agent_reports().next().is_none()
+    }
+
     /// Returns the LBNode status of each agent whose report is current.
     pub(crate) fn agent_reports(&self) -> impl Iterator<Item = (&str, &'a LBNodeStatus)> {
         self.reporting_agents()

@@ -86,7 +86,7 @@ pub(crate) fn check_prerequisites(view: &ClusterView<'_>) -> impl Iterator<Item 
             Distribution::Talos => {
                 let mut findings = vec![PLB227.finding(Subject::Software("Talos"), POD_SECURITY_ADVICE)];
                 let may_hide = view.agents.values().any(|agent| agent.hidden_setting() != Some(false));
-                if may_hide && super::upgrade::is_new_installation(view) {
+                if may_hide && view.is_new_installation() {
                     let message = format!(
                         "the agents hide IPv4 VIPs on control-plane nodes, with KubeSpan, and below the node IP. \
                          {TALOS_HIDING_ADVICE}"

@@ -32,7 +32,7 @@ pub(crate) fn check_routed_pools(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Finds routed pools whose routes change in a migration from PureLB. Without `aggregation`, PureLB advertises a
 /// pool's whole subnet, but Bellwether advertises a host route for each VIP.
 pub(crate) fn check_narrowed_routes(view: &ClusterView<'_>) -> Vec<Finding> {
-    if !super::upgrade::is_new_installation(view) {
+    if !view.is_new_installation() {
         return Vec::new();
     }
 

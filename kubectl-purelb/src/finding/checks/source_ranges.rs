@@ -98,7 +98,7 @@ pub(crate) fn predict_enforced_annotation(view: &ClusterView<'_>, service: &Serv
 
 /// Finds the Services whose source restrictions would change with an installation or a migration.
 pub(crate) fn check_before_install(view: &ClusterView<'_>) -> Vec<Finding> {
-    let is_new_installation = super::upgrade::is_new_installation(view);
+    let is_new_installation = view.is_new_installation();
 
     let mut findings = Vec::new();
     for service in view.cluster.services.iter().filter(|service| is_load_balancer(service)) {

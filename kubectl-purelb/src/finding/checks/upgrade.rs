@@ -9,11 +9,6 @@ use crate::view::ClusterView;
 
 const PLUGIN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Whether no Bellwether agent runs yet, so that the changes that an installation brings still lie ahead.
-pub(crate) fn is_new_installation(view: &ClusterView<'_>) -> bool {
-    view.agent_reports().next().is_none()
-}
-
 pub(crate) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let is_older = |version: &String| parse_version(version) < parse_version(PLUGIN_VERSION);
     let Some(installed) = view.agent_versions().into_iter().next().filter(is_older) else {
