@@ -144,13 +144,13 @@ fn check_flows_alive(flows_by_node: &mut [(&str, OpenFlows)], owner: &str) -> Re
 }
 
 #[test]
-fn killed_agent_keeps_vip_in_place() -> Result<()> {
+fn killed_agent_loses_no_packet() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let fixture = FailoverFixture::start(&lab).await?;
         let clients = ClientProbes::start(&fixture).await?;
 
         fixture.agent("w11")?.kill().await?;
-        check_owner_stays(&fixture, "w11", 4).await?;
+        wait_for_takeover(&fixture, SHORT_TIMEOUT).await?;
 
         let restarted = lab.start_agent("w11").await?;
         wait_until("the agent is ready again", SHORT_TIMEOUT, async || {
@@ -161,11 +161,14 @@ fn killed_agent_keeps_vip_in_place() -> Result<()> {
             Ok(())
         })
         .await?;
+        fixture.wait_for_owner("w11").await?;
         check_owner_stays(&fixture, "w11", 2).await?;
         clients.check_no_loss("killed, and started again").await?;
 
         // The node's death is detected even if its agent was already dead.
         restarted.kill().await?;
+        // Peers wait for the agent of a node that can't yield.
+        lab.exec("w11", ["nft", "delete table ip purelb-yield"]).await?;
         assert_stays("it stays on w11", Duration::from_secs(2), async || {
             fixture.check_has_vip("w12", false).await
         })

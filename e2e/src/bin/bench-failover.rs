@@ -389,7 +389,7 @@ impl FailoverBench<'_> {
         })
         .await?;
 
-        self.fixture.check_sole_owner("w11").await?;
+        self.fixture.wait_for_owner("w11").await?;
         table.add("agent killed, restarted", probes.stop().await?);
         Ok(())
     }

@@ -63,6 +63,8 @@ impl Case {
         const ABSENT: &[(Uptime, SimEvent)] = &[(Uptime::ZERO, SimEvent::Crash(0))];
         let topology = Topology {
             preempt: matches!(self.story, Story::Switch),
+            // An early takeover would move the VIPs of a killed agent. `Story::Return` covers that.
+            has_yield_rules: !matches!(self.story, Story::Restarts(Fault::Kill)),
             script: if matches!(self.story, Story::Join) { ABSENT } else { &[] },
             ..self.network.topology()
         };

@@ -125,7 +125,7 @@ fn local_vip_stays_with_its_only_pod_and_then_follows_it() {
 }
 
 #[test]
-fn agent_that_returns_without_the_api_server_gets_its_vips_back() {
+fn agent_that_returns_without_the_api_server_answers_at_once() {
     for_clusters(Network::Flat.topology(), |sim, owner| {
         let vip = sim.vips()[0];
         sim.inject(Fault::NoApi, owner, MS, LONG);
@@ -133,15 +133,12 @@ fn agent_that_returns_without_the_api_server_gets_its_vips_back() {
         sim.run_for(6 * SECOND);
         assert!(sim.answers_for(owner, vip), "seed {}", sim.seed);
 
-        // Without preemption, the new owner keeps the VIP.
+        // The node would otherwise lose the VIPs that it hasn't yielded, when the grace period ends.
         sim.run_for(10 * SECOND);
-        assert!(
-            sim.holders(vip) == [owner] || !sim.topology().preempt,
-            "seed {}",
-            sim.seed
-        );
+        assert!(sim.nodes[owner].answers_probes, "seed {}", sim.seed);
         sim.run_for(LONG);
         sim.run_until_converged(10 * SECOND);
+        assert_eq!(sim.longest_outage, Duration::ZERO, "seed {}", sim.seed);
     });
 }
 
