@@ -104,27 +104,6 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
                 && alarm.detail.starts_with("PLB439 ")
         },
     },
-    Exception {
-        reason: "An anycast VIP ends with its agent, as MetalLB's do, so it must move or go unanswered",
-        manual: ("announcing-reference.md", "ends with the agent"),
-        applies: |alarm| {
-            let has = |name| alarm.setups.has(name);
-            let is_anycast = has("calico-first-found")
-                && alarm
-                    .path
-                    .is_some_and(|path| !path.is_ipv4() && path.service.pool != Pool::Routed);
-            let is_crash = matches!(alarm.step, Step::CrashWhilePodRestarts | Step::MovePodWithoutAgent);
-            let lacks_dsr = has("vlan-without-node-ips") && alarm.service_is(|service| service.pool.is_on_vlan());
-            let lacks_successor = has("one-node")
-                || (has("two-nodes") && has("excluded-control-plane"))
-                || alarm.service_is(|service| (service.policy, service.pods) == (Policy::Local, Pods::OneNode));
-
-            let is_unanswered = (alarm.is_about_failures() || alarm.fault == Fault::SilentCheck) && is_crash;
-            let is_broken = matches!(alarm.fault, Fault::BrokenConnection | Fault::WorseUdpSession)
-                && (is_crash || alarm.step == Step::UpgradeAgents);
-            is_anycast && ((is_unanswered && lacks_successor) || (is_broken && lacks_dsr))
-        },
-    },
 ];
 
 /// The index of the row that explains an alarm.
