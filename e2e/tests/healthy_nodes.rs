@@ -199,13 +199,15 @@ impl SetUp {
         while_undisturbed(lab, stay_quiet(lab)).await.context("quiet time")?;
         while_undisturbed(lab, send_traffic(lab)).await.context("traffic")?;
 
-        // The other nodes now depend on the replies from the owner's kernel.
+        // The other nodes now depend on the replies from the owner's kernel. They would take over if its agent exited.
         let owner_agent = self.agent_nodes.iter().zip(agents).find(|(node, _)| **node == "w11");
-        owner_agent.context("w11 has no agent")?.1.kill().await?;
+        owner_agent.context("w11 has no agent")?.1.signal(e2e::Signal::SIGSTOP);
         tokio::time::sleep(AGENT_ABSENCE).await;
-        wait_until("w11 keeps its addresses without an agent", MAX_FALSE_ALARM, || {
-            check_sole_owners(lab)
-        })
+        wait_until(
+            "w11 keeps its addresses while its agent is paused",
+            MAX_FALSE_ALARM,
+            || check_sole_owners(lab),
+        )
         .await
     }
 }

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::product_launcher::ProductVersion;
-use e2e::{HttpSession, Lab, LabOptions, ProbeMode, ProductProcesses, TrafficProbe, wait_until};
-use nix::sys::signal::Signal;
+use e2e::{HttpSession, Lab, LabOptions, ProbeMode, ProductProcesses, Signal, TrafficProbe, wait_until};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -171,7 +170,8 @@ fn uninstalled_node_yields_within_seconds() -> Result<()> {
             "nft delete table ip kube-proxy; nft delete table ip6 kube-proxy",
         )
         .await?;
-        sleep(EARLY).await;
+        // The node's DSR table hides the outage until its lease expires.
+        sleep(2 * EARLY).await;
         for probe in probes {
             let report = probe.stop().await?;
             println!("{report}");
