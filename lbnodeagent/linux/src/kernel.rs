@@ -10,6 +10,7 @@
 mod address_cache;
 mod address_changes;
 mod anycast;
+mod anycast_sockets;
 mod batch_socket;
 mod dummy_link;
 mod hidden_vips;

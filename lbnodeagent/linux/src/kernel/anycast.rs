@@ -6,15 +6,11 @@
 //!
 //! The kernel refuses to join an address that the node already has, so the /128 must be added afterwards.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{MutexGuard, PoisonError};
 
-use decisions::placement::kernel::{IPVS_INTERFACE, KernelAddress, VipAddress};
+use decisions::placement::kernel::{IPVS_INTERFACE, VipAddress};
 use nix::errno::Errno;
-use nix::sys::socket::setsockopt;
-use nix::{libc, setsockopt_impl, sockopt_impl};
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::RouteNetlinkMessage::{DelRoute, SetNeighbourTable};
@@ -22,95 +18,13 @@ use rtnetlink::packet_route::neighbour_table::{
     NeighbourTableAttribute, NeighbourTableMessage, NeighbourTableParameter,
 };
 use rtnetlink::packet_route::route::{RouteProtocol, RouteType};
-use socket2::{Domain, Socket, Type};
 
+use super::anycast_sockets::AnycastAddresses;
 use super::netlink_client::{KernelClient, KernelError, ignore_errnos};
 use super::routed_vips::RT_TABLE_LOCAL;
 
 /// The kernel's name for its IPv6 neighbour table.
 const NEIGHBOR_TABLE: &str = "ndisc_cache";
-
-sockopt_impl!(
-    JoinAnycast,
-    SetOnly,
-    libc::IPPROTO_IPV6,
-    libc::IPV6_JOIN_ANYCAST,
-    libc::ipv6_mreq
-);
-sockopt_impl!(
-    LeaveAnycast,
-    SetOnly,
-    libc::IPPROTO_IPV6,
-    libc::IPV6_LEAVE_ANYCAST,
-    libc::ipv6_mreq
-);
-
-/// The anycast addresses that this process has joined.
-#[derive(Debug, Default)]
-pub(super) struct AnycastAddresses {
-    /// `net.core.optmem_max` limits each socket, by default to 640 addresses before Linux 6.8.
-    sockets: Vec<Socket>,
-    /// Keyed by the link that has the /128, and the VIP.
-    joined: BTreeMap<(u32, IpAddr), Membership>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Membership {
-    ip: Ipv6Addr,
-    uplink: u32,
-    /// An index into [`AnycastAddresses::sockets`].
-    socket: usize,
-}
-
-impl AnycastAddresses {
-    /// The uplink on which an address has been joined.
-    pub(super) fn uplink_of(&self, link: u32, ip: IpAddr) -> Option<u32> {
-        self.joined.get(&(link, ip)).map(|membership| membership.uplink)
-    }
-
-    fn join(&mut self, link: u32, ip: Ipv6Addr, uplink: u32) -> io::Result<()> {
-        let request = membership_request(ip, uplink);
-        let attempts = self
-            .sockets
-            .iter()
-            .map(|socket| setsockopt(socket, JoinAnycast, &request));
-        let socket = if let Some((index, result)) = attempts.enumerate().find(|(_, it)| *it != Err(Errno::ENOMEM)) {
-            result?;
-            index
-        } else {
-            let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
-            setsockopt(&socket, JoinAnycast, &request)?;
-            self.sockets.push(socket);
-            self.sockets.len() - 1
-        };
-
-        self.joined.insert((link, ip.into()), Membership { ip, uplink, socket });
-        Ok(())
-    }
-
-    /// Does nothing unless the address has been joined.
-    pub(super) fn leave(&mut self, link: u32, ip: IpAddr) {
-        if let Some(Membership { ip, uplink, socket }) = self.joined.remove(&(link, ip))
-            && let Some(socket) = self.sockets.get(socket)
-            && let Err(error) = setsockopt(socket, LeaveAnycast, &membership_request(ip, uplink))
-        {
-            tracing::warn!(vip = %ip, %error, "cannot leave an anycast address");
-        }
-    }
-
-    /// Fills in the `anycast_link` of the node's addresses. If a VIP has expired or another program has removed it,
-    /// this also ends its anycast address.
-    pub(super) fn reconcile(&mut self, addresses: &mut [KernelAddress]) {
-        let mut missing: BTreeSet<(u32, IpAddr)> = self.joined.keys().copied().collect();
-        for address in addresses {
-            address.anycast_link = self.uplink_of(address.link, address.ip);
-            missing.remove(&(address.link, address.ip));
-        }
-        for (link, ip) in missing {
-            self.leave(link, ip);
-        }
-    }
-}
 
 impl KernelClient {
     pub(super) fn lock_anycast(&self) -> MutexGuard<'_, AnycastAddresses> {
@@ -180,12 +94,5 @@ impl KernelClient {
         ];
         let operation = format_args!("set proxy_delay on link {uplink}");
         self.request(operation, 0, SetNeighbourTable(message)).map(drop)
-    }
-}
-
-const fn membership_request(ip: Ipv6Addr, uplink: u32) -> libc::ipv6_mreq {
-    libc::ipv6_mreq {
-        ipv6mr_multiaddr: libc::in6_addr { s6_addr: ip.octets() },
-        ipv6mr_interface: uplink,
     }
 }

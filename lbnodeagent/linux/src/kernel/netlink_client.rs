@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 
 use super::address_cache::AddressCache;
-use super::anycast::AnycastAddresses;
+use super::anycast_sockets::AnycastAddresses;
 use super::batch_socket::BatchSocket;
 use super::link_tracker::{LinkTracker, Scan};
 use super::notifications::{NotificationSocket, WatchedRoutes};
