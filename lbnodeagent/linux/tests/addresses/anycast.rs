@@ -51,7 +51,8 @@ fn resolves(neighbor: &NeighborHost) -> bool {
     neighbor.ip("neighbour flush all");
     neighbor.run(|| UdpSocket::bind("[::]:0").unwrap().send_to(b"x", (VIP, 9)).unwrap());
     let has = |text| neighbor.ip(&format!("neighbour show {VIP}")).contains(text);
-    wait_until("the resolution ends", || has("lladdr") || has("FAILED"));
+    // The kernel may collect a failed entry at once.
+    wait_until("the resolution ends", || !has("INCOMPLETE"));
     has("lladdr")
 }
 
