@@ -67,8 +67,8 @@ pub const ISOLATION_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 pub const JOIN_DELAY: Duration = Duration::from_millis(300);
 /// How long a starting agent waits to find other members before it assumes that it is alone.
 pub const MEMBER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// If its node has yielded VIPs, a starting agent ignores probes for at most this long. Peers then release those VIPs,
-/// even if the agent is still waiting for the API server.
+/// If its node has yielded VIPs, a starting agent ignores probes for at most this long. Otherwise, peers would take its
+/// remaining VIPs too while it waits for the API server.
 pub const YIELDED_START_TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long after it joins the elections, a node counts other starting nodes as candidates. This is longer than a
 /// configuration change takes to reach all nodes.

@@ -384,7 +384,7 @@ impl KernelSnapshot {
     /// Whether systemd-networkd has given a link a DHCP address that never expires, as it does with `KeepConfiguration`
     /// and for an infinite lease.
     ///
-    /// Other DHCP clients are told apart by how they configure the link. dhcpcd and NetworkManager set `noprefixroute`
+    /// The other DHCP clients configure the link differently. dhcpcd and NetworkManager set `noprefixroute`
     /// on the address, wicked's routes have no preferred source by default, and Talos's routes aren't marked as DHCP.
     pub(in crate::placement) fn has_permanent_lease(&self, link: u32) -> bool {
         let is_permanent_lease = |leased: Ipv4Addr| {
