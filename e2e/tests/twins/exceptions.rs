@@ -93,14 +93,17 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         },
     },
     Exception {
-        reason: "An agent can't tell denied clients from a broken return path, so it doubts that it reaches an excluded node",
+        reason: "An agent doubts that it reaches Pods on nodes that can't announce the VIP, because their replies may get lost",
         manual: (
             "dsr-reference.md",
-            "`check` reports PLB439 for a Service whose only Pods are on excluded nodes",
+            "`check` reports PLB439 for a Service whose only Pods are on excluded nodes, even if its other clients are \
+             served. It always does if all Pods are outside the VIP's subnet",
         ),
         applies: |alarm| {
+            let shares_vlan_across_racks = alarm.setups.has("two-racks") && alarm.setups.has("vlan-with-node-ips");
+            let is_in_other_rack = shares_vlan_across_racks && alarm.detail.contains("on nodes in other subnets");
             alarm.fault == Fault::NeedlessWarning
-                && alarm.setups.has("excluded-control-plane")
+                && (alarm.setups.has("excluded-control-plane") || is_in_other_rack)
                 && alarm.detail.starts_with("PLB439 ")
         },
     },

@@ -17,7 +17,7 @@ use super::alarm::{Alarm, Fault};
 use super::cluster::Cluster;
 use super::events::Step;
 use super::services::{Pods, Policy, Pool, ServiceOption, Side, TestService};
-use super::traffic::{Attempt, Client, Clients, DATAGRAM_INTERVAL, OpenConnection, Outcome, Path, Port};
+use super::traffic::{Attempt, Client, Clients, DATAGRAM_INTERVAL, OpenConnection, Outcome, Path, Port, Reply};
 use super::verdicts::{self, BURST_SIZE};
 use crate::fixtures::LONG_TIMEOUT;
 
@@ -294,6 +294,13 @@ fn must_keep_connections(cluster: &Cluster<'_>, service: TestService) -> bool {
     !cluster.choose_twin_nodes(service).is_empty() && (shares_subnet || !cluster.moved_twins.contains(&service))
 }
 
+/// On a bridge, kube-proxy can't pass a connection to another node's host network. Such a connection opens only while
+/// the router uses the MAC address of a second NIC, and ends with that.
+fn has_bypassed_bridge(cluster: &Cluster<'_>, path: &Path, reply: &Reply) -> bool {
+    let is_proxied = path.service.pods == Pods::HostNetwork && reply.source != Some(path.client_ip());
+    is_proxied && cluster.setups.has("bridge") && cluster.setups.has("second-nic")
+}
+
 async fn find_broken_connections(
     cluster: &Cluster<'_>,
     connections: Vec<OpenConnection>,
@@ -311,7 +318,8 @@ async fn find_broken_connections(
             .iter()
             .any(|pod| pod.name == first_reply.pod && cluster.is_up(pod.node));
         let has_lost_proxy = cluster.is_target_down && first_reply.source.is_some_and(|ip| target_ips.contains(&ip));
-        if !has_live_pod || has_lost_proxy || !must_keep_connections(cluster, path.service) {
+        let is_exempt = has_lost_proxy || has_bypassed_bridge(cluster, &path, &first_reply);
+        if !has_live_pod || is_exempt || !must_keep_connections(cluster, path.service) {
             task.abort();
         } else if let Err(error) = task.await? {
             found.push((Fault::BrokenConnection, path, format!("{first_reply:?}: {error}")));

@@ -125,6 +125,10 @@ impl Path {
         self.family == 0
     }
 
+    pub(super) fn client_ip(&self) -> IpAddr {
+        self.endpoints(Side::Ours).0.ip()
+    }
+
     fn endpoints(&self, side: Side) -> (SocketAddr, SocketAddr) {
         let port = match self.port {
             Port::Tcp | Port::Udp => self.service.port(),
