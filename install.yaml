@@ -3862,7 +3862,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -3881,7 +3881,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -3894,7 +3894,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -3907,7 +3907,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 data:
@@ -3955,7 +3955,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -4010,7 +4010,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -4040,7 +4040,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 rules:
   # To check the token of a request for metrics, and whether its user can get them.
   - apiGroups: [authentication.k8s.io]
@@ -4059,7 +4059,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 rules:
   - nonResourceURLs: [/metrics, /state]
     verbs: [get]
@@ -4072,7 +4072,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -4092,7 +4092,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -4112,7 +4112,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -4134,7 +4134,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -4190,7 +4190,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -4208,7 +4208,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -4245,7 +4245,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -4266,7 +4266,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -4287,7 +4287,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -4308,7 +4308,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 spec:
@@ -4328,7 +4328,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         component: purelb-bird
         app.kubernetes.io/component: purelb-bird
       annotations:
@@ -4348,7 +4348,7 @@ spec:
         - operator: Exists
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.13.0"
+          image: "localhost/bellwether/bird:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -4379,7 +4379,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.13.0"
+          image: "localhost/bellwether/lbnodeagent:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -4468,7 +4468,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4486,7 +4486,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
     spec:
@@ -4512,7 +4512,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.13.0"
+          image: "localhost/bellwether/lbnodeagent:0.14.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -4625,7 +4625,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -4645,7 +4645,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         component: allocator
         app.kubernetes.io/component: allocator
     spec:
@@ -4670,7 +4670,7 @@ spec:
               component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.13.0"
+          image: "localhost/bellwether/allocator:0.14.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -4748,7 +4748,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4788,7 +4788,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4863,7 +4863,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4903,7 +4903,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4934,7 +4934,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4972,7 +4972,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -4985,7 +4985,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -4998,7 +4998,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -5011,7 +5011,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -5024,7 +5024,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]

@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: bird-rack1
     app.kubernetes.io/component: bird-rack1
 data:
@@ -61,9 +61,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: bird-rack2
     app.kubernetes.io/component: bird-rack2
 data:
@@ -113,9 +113,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: bird-rack1
     app.kubernetes.io/component: bird-rack1
 spec:
@@ -136,9 +136,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: bird-rack1
         app.kubernetes.io/component: bird-rack1
       annotations:
@@ -158,7 +158,7 @@ spec:
         - operator: Exists
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.13.0"
+          image: "localhost/bellwether/bird:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -189,7 +189,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.13.0"
+          image: "localhost/bellwether/lbnodeagent:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -279,9 +279,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: bird-rack2
     app.kubernetes.io/component: bird-rack2
 spec:
@@ -302,9 +302,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: bird-rack2
         app.kubernetes.io/component: bird-rack2
       annotations:
@@ -324,7 +324,7 @@ spec:
         - operator: Exists
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.13.0"
+          image: "localhost/bellwether/bird:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -355,7 +355,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.13.0"
+          image: "localhost/bellwether/lbnodeagent:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -445,9 +445,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:

@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: bird
     app.kubernetes.io/component: bird
 data:
@@ -61,9 +61,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: bird
     app.kubernetes.io/component: bird
 spec:
@@ -84,9 +84,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: bird
         app.kubernetes.io/component: bird
       annotations:
@@ -103,7 +103,7 @@ spec:
         kubernetes.io/os: linux
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.13.0"
+          image: "localhost/bellwether/bird:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -134,7 +134,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.13.0"
+          image: "localhost/bellwether/lbnodeagent:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -224,9 +224,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:

@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -63,9 +63,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -121,9 +121,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -154,9 +154,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 rules:
   # To check the token of a request for metrics, and whether its user can get them.
   - apiGroups: [authentication.k8s.io]
@@ -176,9 +176,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 rules:
   - nonResourceURLs: [/metrics, /state]
     verbs: [get]
@@ -192,9 +192,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -215,9 +215,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -238,9 +238,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -263,9 +263,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -318,9 +318,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -339,9 +339,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -377,9 +377,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -401,9 +401,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -425,9 +425,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -449,9 +449,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -470,9 +470,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
     spec:
@@ -498,7 +498,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.13.0"
+          image: "localhost/bellwether/lbnodeagent:0.14.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -602,9 +602,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -625,9 +625,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: allocator
         app.kubernetes.io/component: allocator
     spec:
@@ -653,7 +653,7 @@ spec:
               app.kubernetes.io/component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.13.0"
+          image: "localhost/bellwether/allocator:0.14.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -733,9 +733,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -755,9 +755,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -798,9 +798,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -876,9 +876,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -919,9 +919,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -953,9 +953,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -994,9 +994,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -1010,9 +1010,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -1026,9 +1026,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -1042,9 +1042,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -1058,9 +1058,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -1075,9 +1075,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1094,9 +1094,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1113,9 +1113,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1141,9 +1141,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1169,9 +1169,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1193,9 +1193,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1220,9 +1220,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1250,9 +1250,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1272,7 +1272,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: test
-      image: "localhost/bellwether/allocator:0.13.0"
+      image: "localhost/bellwether/allocator:0.14.0"
       imagePullPolicy: IfNotPresent
       args: ["reach-service","--service","purelb-test"]
       env:
@@ -1304,9 +1304,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1322,9 +1322,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
@@ -1340,7 +1340,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: crds
-          image: "localhost/bellwether/allocator:0.13.0"
+          image: "localhost/bellwether/allocator:0.14.0"
           imagePullPolicy: IfNotPresent
           args: ["upgrade-crds"]
           env:

@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -64,9 +64,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 automountServiceAccountToken: false
 ---
 # Source: purelb/templates/memberlist.yaml
@@ -79,9 +79,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
   annotations:
@@ -103,9 +103,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
   annotations:
     kubernetes.io/service-account.name: purelb-metrics
 type: kubernetes.io/service-account-token
@@ -126,9 +126,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     grafana_dashboard: "1"
 data:
   purelb.json: |
@@ -1378,9 +1378,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -1436,9 +1436,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -1469,9 +1469,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 rules:
   # To check the token of a request for metrics, and whether its user can get them.
   - apiGroups: [authentication.k8s.io]
@@ -1491,9 +1491,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 rules:
   - nonResourceURLs: [/metrics, /state]
     verbs: [get]
@@ -1507,9 +1507,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 rules:
   - nonResourceURLs: [/metrics]
     verbs: [get]
@@ -1523,9 +1523,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1546,9 +1546,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1569,9 +1569,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -1593,9 +1593,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -1615,9 +1615,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -1670,9 +1670,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -1691,9 +1691,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -1729,9 +1729,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1753,9 +1753,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1777,9 +1777,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1801,9 +1801,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1827,9 +1827,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1853,9 +1853,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1874,13 +1874,13 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
-        checksum/memberlist: d926265c6e5425a7fe8ffaead2dd53194af2ec4917c1a42926a562e5d7ee243c
+        checksum/memberlist: 25e662d21f4f572a5353c91754be2c736472e74aa7a9fab409ee0c5a928676f5
     spec:
       serviceAccountName: lbnodeagent
       imagePullSecrets:
@@ -2012,9 +2012,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -2035,9 +2035,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: allocator
         app.kubernetes.io/component: allocator
     spec:
@@ -2152,9 +2152,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -2177,9 +2177,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -2209,9 +2209,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -2241,9 +2241,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -2263,9 +2263,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -2285,9 +2285,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   local:
     v4pool:
@@ -2305,9 +2305,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: allocator
     app.kubernetes.io/component: allocator
     release: prometheus
@@ -2338,9 +2338,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
     release: prometheus
@@ -2380,9 +2380,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2423,9 +2423,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2501,9 +2501,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2544,9 +2544,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2578,9 +2578,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2619,9 +2619,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -2635,9 +2635,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -2651,9 +2651,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -2667,9 +2667,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -2683,9 +2683,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -2700,9 +2700,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2719,9 +2719,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2738,9 +2738,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2766,9 +2766,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2794,9 +2794,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2818,9 +2818,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2845,9 +2845,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2877,9 +2877,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2936,9 +2936,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2954,9 +2954,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: crds
         app.kubernetes.io/component: crds
     spec:

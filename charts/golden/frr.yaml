@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: frr
     app.kubernetes.io/component: frr
 data:
@@ -109,9 +109,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: frr
     app.kubernetes.io/component: frr
 spec:
@@ -132,9 +132,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.13.0"
+        app.kubernetes.io/version: "0.14.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.13.0
+        helm.sh/chart: purelb-0.14.0
         component: frr
         app.kubernetes.io/component: frr
       annotations:
@@ -151,7 +151,7 @@ spec:
         kubernetes.io/os: linux
       containers:
         - name: frr
-          image: "localhost/bellwether/frr:0.13.0"
+          image: "localhost/bellwether/frr:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -182,7 +182,7 @@ spec:
             - name: expected
               mountPath: /run/frr/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.13.0"
+          image: "localhost/bellwether/lbnodeagent:0.14.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -272,9 +272,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.13.0"
+    app.kubernetes.io/version: "0.14.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.13.0
+    helm.sh/chart: purelb-0.14.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
