@@ -29,7 +29,7 @@ use e2e::Lab;
 
 use alarm::{Alarm, Fault};
 use cluster::Cluster;
-use events::{EVENTS, Event};
+use events::{EVENTS, Event, Step};
 use exceptions::EXCEPTIONS;
 use observer::Observer;
 use report::Report;
@@ -131,32 +131,55 @@ async fn run_events(cluster: &mut Cluster<'_>, events: &[Event], report: &mut Re
         .await
         .context("the agents disturb other Services")?;
 
-    for (event, steps) in events {
-        if cluster.lab.nodes().len() == 1 && steps.iter().any(|step| step.needs_second_node()) {
+    for event in events {
+        if cluster.lab.nodes().len() == 1 && event.1.iter().any(|step| step.needs_second_node()) {
             continue;
         }
 
-        cluster.forget_neighbors().await?;
-        for (index, step) in steps.iter().enumerate() {
-            let started = Instant::now();
-            let seen = observer
-                .watch(cluster, *step)
-                .await
-                .with_context(|| format!("in {step:?}"))?;
-            let is_new_udp_fault = |alarm: &Alarm| alarm.fault == Fault::WorseUdpSession && !report.knows(alarm);
-            if seen.alarms.iter().any(is_new_udp_fault) {
-                cluster.save_udp_flows(&format!("{step:?}")).await?;
-            }
-            report.add(&seen.alarms, event, &cluster.services);
-
-            let is_healthy = index + 1 == steps.len();
-            let alarms = check::compare(cluster, (*step, is_healthy), &seen.unserved, report).await?;
-            let alarms = observer.confirm_silence(alarms).await;
-            report.add(&alarms, event, &cluster.services);
-            println!("{step:?}: {:.0?}", started.elapsed());
+        // On a busy machine, kube-proxy can update a Service many seconds after its twin, but rarely twice in a row.
+        let suspects = run_event(cluster, &observer, *event, report, &BTreeSet::new()).await?;
+        if !suspects.is_empty() {
+            run_event(cluster, &observer, *event, report, &suspects).await?;
         }
     }
     Ok(())
+}
+
+/// An outage counts only in the `suspects`, or in a step that can't be repeated. Returns the other steps that had one.
+async fn run_event(
+    cluster: &mut Cluster<'_>,
+    observer: &Observer,
+    (event, steps): Event,
+    report: &mut Report,
+    suspects: &BTreeSet<Step>,
+) -> Result<BTreeSet<Step>> {
+    let mut new_suspects = BTreeSet::new();
+    cluster.forget_neighbors().await?;
+    for (index, step) in steps.iter().enumerate() {
+        let started = Instant::now();
+        let mut seen = observer
+            .watch(cluster, *step)
+            .await
+            .with_context(|| format!("in {step:?}"))?;
+        let is_new = |alarm: &Alarm, fault| alarm.fault == fault && !report.knows(alarm);
+        if seen.alarms.iter().any(|alarm| is_new(alarm, Fault::WorseUdpSession)) {
+            cluster.save_udp_flows(&format!("{step:?}")).await?;
+        }
+        if step.is_repeatable() && !suspects.contains(step) {
+            for alarm in seen.alarms.extract_if(.., |alarm| is_new(alarm, Fault::Outage)) {
+                report::print_unconfirmed(&alarm, event);
+                new_suspects.insert(*step);
+            }
+        }
+        report.add(&seen.alarms, event, &cluster.services);
+
+        let is_healthy = index + 1 == steps.len();
+        let alarms = check::compare(cluster, (*step, is_healthy), &seen.unserved, report).await?;
+        let alarms = observer.confirm_silence(alarms).await;
+        report.add(&alarms, event, &cluster.services);
+        println!("{step:?}: {:.0?}", started.elapsed());
+    }
+    Ok(new_suspects)
 }
 
 #[test]

@@ -81,6 +81,11 @@ impl Step {
         matches!(self, Self::FlushRuleset | Self::RestartProxy)
     }
 
+    /// Whether the step's event restores the state in which it began.
+    pub(super) const fn is_repeatable(self) -> bool {
+        !matches!(self, Self::ToggleHiding)
+    }
+
     /// Returns once the step has been carried out, which may be before the agents have reacted.
     pub(super) async fn apply(self, cluster: &mut Cluster<'_>) -> Result<()> {
         let (lab, target) = (cluster.lab, cluster.target);

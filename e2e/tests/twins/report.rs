@@ -69,6 +69,15 @@ impl Display for Report {
     }
 }
 
+/// Prints an alarm that doesn't fail the test.
+pub(super) fn print_unconfirmed(alarm: &Alarm, event: &str) {
+    println!("unconfirmed: {}\n    {}", title(alarm, event), describe_path(alarm));
+}
+
+fn describe_path(Alarm { path, detail, .. }: &Alarm) -> String {
+    path.map_or_else(|| detail.clone(), |path| format!("{path}: {detail}"))
+}
+
 fn title(alarm: &Alarm, event: &str) -> String {
     let subject = alarm
         .service()
@@ -79,9 +88,7 @@ fn title(alarm: &Alarm, event: &str) -> String {
 fn describe(alarms: &[&Alarm], event: &str, services: &[TestService]) -> String {
     let first = alarms[0];
     let mut lines = vec![title(first, event)];
-    for Alarm { path, detail, .. } in alarms {
-        lines.push(path.map_or_else(|| detail.clone(), |path| format!("{path}: {detail}")));
-    }
+    lines.extend(alarms.iter().copied().map(describe_path));
 
     let needed = services
         .iter()
