@@ -91,6 +91,8 @@ impl Observer {
         let (done_sender, done) = watch::channel(false);
         let (connections, udp_sessions) = self.start_sessions(cluster, step, &done).await;
         let target_ips = cluster.lab.addresses(&cluster.target.ns, None)?;
+        let is_flooded = |path: &&Path| cluster.setups.has("bridge") && lacks_twin_owner(cluster, path);
+        let flooded_twins: BTreeSet<_> = self.paths.iter().filter(is_flooded).collect();
         cluster.moved_twins.clear();
         if !self.has_watched.replace(true) {
             // The routes to our VIPs are still arriving, one node after another.
@@ -114,8 +116,11 @@ impl Observer {
         cluster.check_agents_run()?;
 
         let (mut found, unserved) = self.confirm_failures(cluster, &rounds).await;
-        // A twin on the flushed node fails for the whole step, so one on another node sets no fair limit.
-        found.retain(|(fault, ..)| *fault != Fault::Outage || !step.resets_node());
+        // A twin on the flushed node fails for the whole step, so one on another node sets no fair limit. Nor does a
+        // twin that began the step without an owner, and was served by accident.
+        found.retain(|(fault, path, _)| {
+            *fault != Fault::Outage || !(step.resets_node() || flooded_twins.contains(path))
+        });
         found.extend(
             rounds
                 .iter()
