@@ -39,7 +39,7 @@ const LATE_RECLAIM_TIME: Duration = Duration::from_secs(10);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
 /// Watches deliver missed events within 3 s of a repair, and the VIP moves within another second.
 const CATCH_UP_TIME: Duration = Duration::from_secs(4);
-/// Several standard deviations above the measured share (docs/measurements.md).
+/// Several standard deviations above the share that `every_pair_heals` prints.
 const MAX_SLOW_PERCENT: usize = 6;
 /// The same for the other networks, whose smaller sample varies more.
 const MAX_SLOW_PERCENT_OF_SAMPLE: usize = 9;
