@@ -154,3 +154,34 @@ fn node_never_yields_while_its_new_agent_waits_for_the_api_server() {
         assert!(sim.answers_for(owner, vip), "seed {}", sim.seed);
     });
 }
+
+#[test]
+fn local_vip_is_served_if_its_pod_returns_to_a_node_that_crashed_after_releasing_it() {
+    let topology = Topology {
+        is_traffic_local: true,
+        ..Network::Flat.topology()
+    };
+    let move_pod = |sim: &mut Simulation, to: usize| {
+        sim.pods = [to].into();
+        for node in 0..sim.nodes.len() {
+            sim.schedule(MS, SimEvent::SyncPods(node));
+        }
+    };
+    for_clusters(topology, |sim, _| {
+        let (first, second) = (0, 1);
+        move_pod(sim, first);
+        sim.run_for(LONG);
+        let (report, addresses) = (sim.reports[&first].clone(), sim.nodes[first].vips.clone());
+
+        move_pod(sim, second);
+        sim.run_for(SECOND);
+        sim.inject(Fault::Kill, first, MS, LONG);
+        sim.run_for(10 * MS);
+        // Its last report still lists all VIPs, and it has the one that the probes ask for.
+        sim.reports.insert(first, report);
+        sim.nodes[first].vips.extend(addresses.into_iter().take(1));
+        move_pod(sim, first);
+        sim.run_for(5 * SECOND);
+        assert_eq!(count_answers(sim, first), 0, "seed {}", sim.seed);
+    });
+}

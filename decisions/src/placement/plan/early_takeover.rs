@@ -19,8 +19,10 @@ pub(super) fn loses_vip<'a>(
     // The owner yields only to peers that yield too.
     let can_move =
         |(successor, it): (&str, &CandidateNode)| it.yields_vips && can_move_safely(input, shared, name, successor);
+    // The node may not have the VIP at all. If it has taken the VIP back, it yields.
+    let is_in_doubt = || input.recent_releases.contains(shared.ip, name);
     has_stopped_answering(input, shared.ip, (name, node))
-        || (node.has_exited && node.yields_vips && (is_held || successor().is_some_and(can_move)))
+        || (node.has_exited && node.yields_vips && (is_held || is_in_doubt() || successor().is_some_and(can_move)))
 }
 
 /// Whether a departed node no longer answers for a VIP, even if it has the address and the Service names it as the owner.
