@@ -520,6 +520,43 @@ fn dead_kube_proxy_is_reported() -> Result<()> {
     })
 }
 
+/// kube-proxy stays healthy, and doesn't write its rules again.
+#[test]
+fn flush_on_the_only_node_is_reported() -> Result<()> {
+    let options = LabOptions {
+        nodes: 1,
+        ..LabOptions::default()
+    };
+    Lab::run(options, async |lab| {
+        lab.install().await?;
+        let _allocator = lab.start_allocator().await?;
+        lab.kubectl(["wait", "--for=create", "lbna/default", "-n", NAMESPACE])
+            .await?;
+        let agent = lab.start_agent("m").await?;
+        wait_for_field(&KubectlQuery::lbnode(&lab, "m", "{.status.members}")?, "1").await?;
+        let problem = KubectlQuery::lbnode(&lab, "m", PROBLEM)?;
+        assert_stays("the node has no problem", Duration::from_secs(15), async || {
+            let text = problem.read().await?;
+            ensure!(text.is_empty(), "{text}");
+            Ok(())
+        })
+        .await?;
+
+        let message = "kube-proxy of this node runs, but has no rules";
+        lab.exec("m", ["nft", "flush", "ruleset"]).await?;
+        wait_for_field(&problem, message).await?;
+
+        agent.stop().await?;
+        lab.kubectl(["delete", "lbnodes", "--all", "-n", NAMESPACE]).await?;
+        let _agent = lab.start_agent("m").await?;
+        wait_for_field(&problem, message).await?;
+
+        lab.kill_proxy("m").await?;
+        lab.start_proxy("m")?;
+        wait_for_field(&problem, "").await
+    })
+}
+
 /// Docker and other programs leave a table `nat` of legacy iptables, too.
 #[test]
 fn legacy_iptables_table_is_no_fault() -> Result<()> {

@@ -649,7 +649,11 @@ async fn run_job(
             JobResult::UnresolvedGateways(gateway_check::find_unresolved(&gateways, turn))
         }
         Job::ProbeApiServer => JobResult::ApiServer(isolation::probe_api_server(client).await),
-        Job::ProbeProxy(port) => JobResult::Proxy(kube_proxy::probe_health(port).await),
+        Job::ProbeProxy(port) => {
+            let answer = kube_proxy::probe_health(port).await;
+            let is_kube_proxy = answer == kube_proxy::ProxyProbeResult::Healthy && kube_proxy::is_running().await;
+            JobResult::Proxy { answer, is_kube_proxy }
+        }
         Job::CheckArp(subnets, turn) => {
             let check = spawn_blocking(move || arp_check::check_subnets(&subnets, turn));
             JobResult::LinkSysctls(check.await.unwrap_or_default())

@@ -29,6 +29,8 @@ pub enum KubeProxyFault {
     NeverAnswered,
     /// The health port reports that the proxy is unhealthy.
     Unhealthy,
+    /// kube-proxy reports that it is healthy, but its rules are not in the kernel.
+    NoRules,
 }
 
 impl KubeProxyFault {
@@ -42,18 +44,20 @@ impl KubeProxyFault {
             Self::StoppedAnswering => format!("no longer answers on port {port}"),
             Self::NeverAnswered => format!("has left its rules in the kernel, but does not answer on port {port}"),
             Self::Unhealthy => format!("reports on port {port} that it does not work (503)"),
+            Self::NoRules => "runs, but has no rules in the kernel".to_owned(),
         };
-        let port_advice = match self {
+        let advice = match self {
             Self::NeverAnswered => {
                 ". If it has another health port, set kubeProxyHealthPort in the chart to that port; if it has none, \
                  to 0"
             }
+            Self::NoRules => ". If the ruleset was flushed, restart kube-proxy",
             Self::StoppedAnswering | Self::Unhealthy => "",
         };
 
         format!(
             "{subject} {symptom}: connections to addresses that this node announces may fail. Check its Pod \
-             and its log: kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}{port_advice}"
+             and its log: kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}{advice}"
         )
     }
 }

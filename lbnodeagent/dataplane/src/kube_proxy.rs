@@ -24,6 +24,8 @@ use linux::netfilter::uapi::*;
 use linux::netfilter::{find_attr, find_string_attr, parse_attrs, parse_u32};
 
 pub const DEFAULT_HEALTH_PORT: u16 = 10256;
+/// The default port of kube-proxy's `metricsBindAddress`.
+const METRICS_PORT: u16 = 10249;
 
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,6 +76,7 @@ pub struct ProxyHealthTracker {
     had_rules_at_start: bool,
     has_answered: bool,
     was_healthy: bool,
+    was_kube_proxy: bool,
     failing_since: Option<Uptime>,
 }
 
@@ -93,6 +96,12 @@ impl ProxyHealthTracker {
         } else {
             PROBE_INTERVAL
         }
+    }
+
+    /// Records whether a probe has found a healthy kube-proxy, and returns whether its rules should be in the kernel.
+    /// That takes two probes, because kube-proxy reports that it is healthy before it has written them.
+    pub const fn expects_rules(&mut self, is_kube_proxy: bool) -> bool {
+        std::mem::replace(&mut self.was_kube_proxy, is_kube_proxy) && is_kube_proxy
     }
 
     /// Returns kube-proxy's fault, if there is one to report.
@@ -258,6 +267,11 @@ pub async fn probe_health(port: u16) -> ProxyProbeResult {
         Some(503) => ProxyProbeResult::Unhealthy,
         Some(_) => ProxyProbeResult::OtherProgram,
     }
+}
+
+/// Whether kube-proxy itself runs. Its health port can't show that, because Calico's eBPF mode answers in the same way.
+pub async fn is_running() -> bool {
+    http_status(METRICS_PORT, "/proxyMode").await == Some(200)
 }
 
 /// The status code of a GET request over loopback.

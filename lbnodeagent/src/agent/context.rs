@@ -105,6 +105,8 @@ pub(crate) struct JobResults {
     /// Whether kube-proxy's rules existed earlier but were missing in the latest reading. This is gossiped before the
     /// node withdraws its VIPs, so that the members can tell if they have all lost their rules.
     pub(crate) misses_proxy_rules: bool,
+    /// See [`dataplane::kube_proxy::ProxyHealthTracker::expects_rules`].
+    pub(crate) expects_proxy_rules: bool,
     /// See [`dataplane::host_ports::has_host_ports`].
     pub(crate) has_host_ports: bool,
 }

@@ -70,7 +70,11 @@ pub enum JobResult {
     UnresolvedGateways(BTreeSet<LinkAddress>),
     /// Whether the API server has responded.
     ApiServer(bool),
-    Proxy(ProxyProbeResult),
+    Proxy {
+        answer: ProxyProbeResult,
+        /// Whether the answer is healthy, and is known to come from kube-proxy itself.
+        is_kube_proxy: bool,
+    },
     LinkSysctls(LinkSysctls),
     /// Whether kube-proxy's rules are in the kernel, or `None` if that is unknown. The agent must receive this before
     /// its first step.

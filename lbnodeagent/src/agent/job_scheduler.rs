@@ -181,11 +181,15 @@ impl JobScheduler {
                 self.arp.finish(now + ARP_CHECK_INTERVAL);
                 replace_if_changed(&mut results.link_sysctls, sysctls)
             }
-            JobResult::Proxy(answer) => {
+            JobResult::Proxy { answer, is_kube_proxy } => {
                 let health = self.proxy_health.get_or_insert_default();
                 let is_fault_changed = replace_if_changed(&mut results.proxy_fault, health.record_probe(now, answer));
                 self.proxy_probe.finish(now + health.probe_interval(now));
-                replace_if_changed(&mut results.proxy_answer, Some(answer)) || is_fault_changed
+                let expects_rules = health.expects_rules(is_kube_proxy);
+                let is_expectation_changed = replace_if_changed(&mut results.expects_proxy_rules, expects_rules);
+                replace_if_changed(&mut results.proxy_answer, Some(answer))
+                    || is_fault_changed
+                    || is_expectation_changed
             }
             JobResult::ProxyRules(has_rules_now) => {
                 self.proxy_health

@@ -243,7 +243,7 @@ codes! {
     PLB214 Error [Refused, NoReply, NoPackets, Answered] "kube-proxy or its replacement does not work on a node"
         [BreaksOwnedVips]
         "The proxy was running: it responded on its health port, or its rules are in the kernel. It has now been \
-         unresponsive or unhealthy for 30 seconds. Connections to this node's VIPs can fail."
+         unresponsive or unhealthy for 30 seconds, or its rules are gone. Connections to this node's VIPs can fail."
         "`kubectl get pods -n kube-system -o wide --field-selector spec.nodeName=NODE`"
         "Read the log of kube-proxy or Cilium on that node and restart it.";
     PLB215 Warning [] "the host or the network prevents direct server return (DSR)"

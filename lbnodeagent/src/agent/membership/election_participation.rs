@@ -451,7 +451,11 @@ impl ElectionParticipation {
         {
             problems.push(reason.problem_reason().with_message(reason.message(node)));
         }
-        if let Some((fault, port)) = ctx.job_results.proxy_fault.zip(ctx.settings.proxy_port) {
+        // A node stays in the elections without kube-proxy's rules if no other node has any.
+        let results = &ctx.job_results;
+        let lacks_rules = results.expects_proxy_rules && results.has_proxy_rules == Some(false);
+        let rules_fault = (lacks_rules && self.not_ready.is_none()).then_some(kube_proxy::KubeProxyFault::NoRules);
+        if let Some((fault, port)) = results.proxy_fault.or(rules_fault).zip(ctx.settings.proxy_port) {
             let proxy = self.service_proxy(ctx, &network.kernel);
             problems.push(ProblemReason::KubeProxy.with_message(fault.message(proxy, node, port)));
         }
@@ -578,6 +582,23 @@ mod tests {
 
         network.eligibility = withdrawn_for(RestrictionReason::Excluded);
         assert_eq!(participation.problems(&ctx, &network), []);
+    }
+
+    #[test]
+    fn missing_rules_are_a_problem_only_beside_a_running_kube_proxy() {
+        for (expects_rules, has_rules, is_problem) in [
+            (true, Some(false), true),
+            (true, Some(true), false),
+            (true, None, false),
+            (false, Some(false), false),
+        ] {
+            let mut ctx = Context::for_test();
+            ctx.settings.proxy_port = Some(kube_proxy::DEFAULT_HEALTH_PORT);
+            (ctx.job_results.expects_proxy_rules, ctx.job_results.has_proxy_rules) = (expects_rules, has_rules);
+
+            let problems = ElectionParticipation::new(1, true).problems(&ctx, &NodeNetwork::default());
+            assert_eq!(!problems.is_empty(), is_problem, "{expects_rules}, {has_rules:?}");
+        }
     }
 
     #[test]
