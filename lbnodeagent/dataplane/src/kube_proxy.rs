@@ -76,7 +76,8 @@ pub struct ProxyHealthTracker {
     had_rules_at_start: bool,
     has_answered: bool,
     was_healthy: bool,
-    was_kube_proxy: bool,
+    /// Since when all probes have found a healthy kube-proxy.
+    kube_proxy_since: Option<Uptime>,
     failing_since: Option<Uptime>,
 }
 
@@ -99,9 +100,11 @@ impl ProxyHealthTracker {
     }
 
     /// Records whether a probe has found a healthy kube-proxy, and returns whether its rules should be in the kernel.
-    /// That takes two probes, because kube-proxy reports that it is healthy before it has written them.
-    pub const fn expects_rules(&mut self, is_kube_proxy: bool) -> bool {
-        std::mem::replace(&mut self.was_kube_proxy, is_kube_proxy) && is_kube_proxy
+    /// Unless it has had rules, it gets time to write them, because it reports that it is healthy while it starts.
+    pub fn expects_rules(&mut self, now: Uptime, is_kube_proxy: bool, has_had_rules: bool) -> bool {
+        self.kube_proxy_since = is_kube_proxy.then(|| self.kube_proxy_since.unwrap_or(now));
+        self.kube_proxy_since
+            .is_some_and(|since| has_had_rules || now >= since + FAULT_REPORT_DELAY)
     }
 
     /// Returns kube-proxy's fault, if there is one to report.
@@ -496,6 +499,22 @@ mod tests {
                 last = rules.record_reading(Uptime::from_secs(second), reading);
             }
             assert_eq!(last, expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn starting_kube_proxy_gets_time_to_write_its_rules() {
+        let mut health = ProxyHealthTracker::default();
+        for (second, is_kube_proxy, has_had_rules, expected) in [
+            (0, true, false, false),
+            (20, true, false, false),
+            (30, true, false, true),
+            (40, false, true, false),
+            (50, true, false, false),
+            (60, true, true, true),
+        ] {
+            let expects_rules = health.expects_rules(Uptime::from_secs(second), is_kube_proxy, has_had_rules);
+            assert_eq!(expects_rules, expected, "{second}");
         }
     }
 

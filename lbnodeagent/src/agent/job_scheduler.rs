@@ -185,7 +185,8 @@ impl JobScheduler {
                 let health = self.proxy_health.get_or_insert_default();
                 let is_fault_changed = replace_if_changed(&mut results.proxy_fault, health.record_probe(now, answer));
                 self.proxy_probe.finish(now + health.probe_interval(now));
-                let expects_rules = health.expects_rules(is_kube_proxy);
+                let has_had_rules = results.has_proxy_rules == Some(true) || results.misses_proxy_rules;
+                let expects_rules = health.expects_rules(now, is_kube_proxy, has_had_rules);
                 let is_expectation_changed = replace_if_changed(&mut results.expects_proxy_rules, expects_rules);
                 replace_if_changed(&mut results.proxy_answer, Some(answer))
                     || is_fault_changed

@@ -16,13 +16,15 @@ pub(super) fn loses_vip<'a>(
     is_held: bool,
     successor: impl FnOnce() -> Option<(&'a str, &'a CandidateNode)>,
 ) -> bool {
-    // The owner yields only to peers that yield too.
-    let can_move =
-        |(successor, it): (&str, &CandidateNode)| it.yields_vips && can_move_safely(input, shared, name, successor);
-    // The node may not have the VIP at all. If it has taken the VIP back, it yields.
-    let is_in_doubt = || input.recent_releases.contains(shared.ip, name);
+    let can_move = |(successor, it): (&str, &CandidateNode)| {
+        // The owner yields only to announcements, and only to peers that yield too.
+        let will_yield = input.config.announcements.is_some() && it.yields_vips;
+        // After a recent release, the owner may not have the VIP at all.
+        will_yield
+            && (input.recent_releases.contains(shared.ip, name) || can_move_safely(input, shared, name, successor))
+    };
     has_stopped_answering(input, shared.ip, (name, node))
-        || (node.has_exited && node.yields_vips && (is_held || is_in_doubt() || successor().is_some_and(can_move)))
+        || (node.has_exited && node.yields_vips && (is_held || successor().is_some_and(can_move)))
 }
 
 /// Whether a departed node no longer answers for a VIP, even if it has the address and the Service names it as the owner.
@@ -54,9 +56,7 @@ fn can_move_safely(input: &PlanInput<'_>, shared: &SharedVip<'_>, owner: &str, s
             || (has_dsr && *service.endpoint_nodes != [owner])
     };
 
-    // The owner only yields to an announcement.
-    input.config.announcements.is_some()
-        && shared.forwarding.can_query_peers()
+    shared.forwarding.can_query_peers()
         && shared
             .services
             .iter()
