@@ -185,3 +185,19 @@ fn local_vip_is_served_if_its_pod_returns_to_a_node_that_crashed_after_releasing
         assert_eq!(count_answers(sim, first), 0, "seed {}", sim.seed);
     });
 }
+
+#[test]
+fn crashed_node_without_dsr_loses_only_the_vips_that_it_has_just_released() {
+    for (pause, keeps_vips) in [(5 * SECOND, false), (20 * SECOND, true)] {
+        for_clusters(Network::Vlan.topology(), |sim, owner| {
+            sim.inject(Fault::Drain, owner, MS, 2 * SECOND);
+            sim.run_for(pause);
+            let held = count_answers(sim, owner);
+
+            sim.inject(Fault::Kill, owner, MS, LONG);
+            sim.run_for(10 * SECOND);
+            let expected = if keeps_vips { held } else { 0 };
+            assert_eq!(count_answers(sim, owner), expected, "seed {}: {pause:?}", sim.seed);
+        });
+    }
+}
