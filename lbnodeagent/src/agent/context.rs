@@ -86,6 +86,7 @@ pub struct PeerView {
 
 /// The latest results of background jobs.
 #[derive(Debug, Default)]
+#[allow(clippy::struct_excessive_bools)] // Independent results.
 pub(crate) struct JobResults {
     pub(crate) suspect_answers: SuspectProbeResults,
     /// Whether the API server responded to the latest probe. True until the first probe.

@@ -171,7 +171,7 @@ fn local_vip_is_served_if_its_pod_returns_to_a_node_that_crashed_after_releasing
         let (first, second) = (0, 1);
         move_pod(sim, first);
         sim.run_for(LONG);
-        let (report, addresses) = (sim.reports[&first].clone(), sim.nodes[first].vips.clone());
+        let (report, mut addresses) = (sim.reports[&first].clone(), sim.nodes[first].vips.clone());
 
         move_pod(sim, second);
         sim.run_for(SECOND);
@@ -179,10 +179,12 @@ fn local_vip_is_served_if_its_pod_returns_to_a_node_that_crashed_after_releasing
         sim.run_for(10 * MS);
         // Its last report still lists all VIPs, and it has the one that the probes ask for.
         sim.reports.insert(first, report);
-        sim.nodes[first].vips.extend(addresses.into_iter().take(1));
+        sim.nodes[first].vips.extend(addresses.pop_first());
         move_pod(sim, first);
         sim.run_for(5 * SECOND);
-        assert_eq!(count_answers(sim, first), 0, "seed {}", sim.seed);
+        for (_, vip) in addresses.into_keys().filter(|(_, ip)| sim.vips().contains(ip)) {
+            assert!(sim.is_served(vip), "seed {}: {vip}", sim.seed);
+        }
     });
 }
 

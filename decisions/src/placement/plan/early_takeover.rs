@@ -20,8 +20,7 @@ pub(super) fn loses_vip<'a>(
         // The owner yields only to announcements, and only to peers that yield too.
         let will_yield = input.config.announcements.is_some() && it.yields_vips;
         // After a recent release, the owner may not have the VIP at all.
-        will_yield
-            && (input.recent_releases.contains(shared.ip, name) || can_move_safely(input, shared, name, successor))
+        will_yield && (input.recent_releases.contains(shared.ip, name) || can_move_safely(shared, name, successor))
     };
     has_stopped_answering(input, shared.ip, (name, node))
         || (node.has_exited && node.yields_vips && (is_held || successor().is_some_and(can_move)))
@@ -45,7 +44,7 @@ pub(super) fn has_stopped_answering(input: &PlanInput<'_>, vip: IpAddr, (name, n
 }
 
 /// Whether all connections survive the move, and the successor can serve new ones.
-fn can_move_safely(input: &PlanInput<'_>, shared: &SharedVip<'_>, owner: &str, successor: &str) -> bool {
+fn can_move_safely(shared: &SharedVip<'_>, owner: &str, successor: &str) -> bool {
     let has_dsr = |service| {
         fits_dsr_table(&shared.services) && shared.forwarding.is_reliable(shared.policy.dsr_mode(service), service)
     };
