@@ -21,6 +21,5 @@ pub mod node_network;
 pub mod node_problem;
 pub mod peer_state;
 pub mod plan;
-pub mod recent_releases;
 pub mod reconcile_scope;
 pub mod unusual_endpoints;

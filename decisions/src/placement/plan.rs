@@ -72,7 +72,6 @@ use crate::placement::kernel::{KernelAddress, VipAddress};
 use crate::placement::neighbor::frame::Mac;
 use crate::placement::node_network::NodeNetwork;
 use crate::placement::peer_state::{PeerStates, PeerVips, ProbeTargets};
-use crate::placement::recent_releases::RecentReleases;
 pub use crate::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 
 /// All inputs to the planner.
@@ -97,7 +96,6 @@ pub struct PlanInput<'a> {
     pub holders: &'a HolderTable,
     /// The result of the last election.
     pub previous_placements: &'a BTreeMap<IpAddr, Placement>,
-    pub recent_releases: &'a RecentReleases,
     pub network: &'a NodeNetwork,
     pub config: &'a NodeConfig,
     /// Results of the address conflict probes.

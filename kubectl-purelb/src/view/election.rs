@@ -15,7 +15,6 @@ use decisions::placement::kernel::{KernelAddress, KernelSnapshot, Link};
 use decisions::placement::node_network::NodeNetwork;
 use decisions::placement::peer_state::PeerStates;
 use decisions::placement::plan::{self, CandidateNode, Placement, PlanInput, UnannouncedReason};
-use decisions::placement::recent_releases::RecentReleases;
 
 use super::{AgentView, ClusterView, ElectionResult};
 
@@ -106,7 +105,6 @@ impl ClusterView<'_> {
             uncontested: &BTreeSet::new(),
             holders: self.holder_table(),
             previous_placements: &BTreeMap::new(),
-            recent_releases: &RecentReleases::default(),
             network: &NodeNetwork::default(),
             config: &config,
             conflicts: &ConflictDetector::default(),
@@ -161,7 +159,6 @@ impl ClusterView<'_> {
                 uncontested: &BTreeSet::new(),
                 holders: self.holder_table(),
                 previous_placements: &BTreeMap::new(),
-                recent_releases: &RecentReleases::default(),
                 network: &network,
                 config: &config,
                 conflicts: &ConflictDetector::default(),

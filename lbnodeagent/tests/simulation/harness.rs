@@ -78,7 +78,7 @@ pub(crate) struct Simulation {
     event_count: u64,
     pub(crate) nodes: Vec<SimNode>,
     /// Addresses that each node reports as announced, and since when.
-    pub(crate) reports: BTreeMap<usize, BTreeMap<IpAddr, Uptime>>,
+    reports: BTreeMap<usize, BTreeMap<IpAddr, Uptime>>,
     /// The node whose agent waits for the allocator to adopt the Service's addresses.
     awaiting_adoption: Option<usize>,
     service_generation: u64,

@@ -16,12 +16,9 @@ pub(super) fn loses_vip<'a>(
     is_held: bool,
     successor: impl FnOnce() -> Option<(&'a str, &'a CandidateNode)>,
 ) -> bool {
-    let can_move = |(successor, it): (&str, &CandidateNode)| {
-        // The owner yields only to announcements, and only to peers that yield too.
-        let will_yield = input.config.announcements.is_some() && it.yields_vips;
-        // After a recent release, the owner may not have the VIP at all.
-        will_yield && (input.recent_releases.contains(shared.ip, name) || can_move_safely(shared, name, successor))
-    };
+    // The owner yields only to peers that yield too.
+    let can_move =
+        |(successor, it): (&str, &CandidateNode)| it.yields_vips && can_move_safely(input, shared, name, successor);
     has_stopped_answering(input, shared.ip, (name, node))
         || (node.has_exited && node.yields_vips && (is_held || successor().is_some_and(can_move)))
 }
@@ -43,8 +40,26 @@ pub(super) fn has_stopped_answering(input: &PlanInput<'_>, vip: IpAddr, (name, n
         }
 }
 
+/// Whether a node's agent has exited without owning a VIP, and any other node could serve the VIP. Peers hand a VIP to
+/// such a node if its Pod starts before they have noticed the crash.
+pub(super) fn has_exited_without_vip(
+    input: &PlanInput<'_>,
+    shared: &SharedVip<'_>,
+    (name, node): (&str, &CandidateNode),
+) -> bool {
+    let is_served_anywhere = |&service: &&ManagedService| {
+        !service.is_traffic_local || shared.forwarding.forwards(shared.policy.dsr_mode(service), service)
+    };
+    // The record can lag, so the node must be able to yield the VIP in case it has it after all.
+    node.has_exited
+        && node.yields_vips
+        && input.config.announcements.is_some()
+        && shared.recorded_owner() != Some(name)
+        && shared.services.iter().all(is_served_anywhere)
+}
+
 /// Whether all connections survive the move, and the successor can serve new ones.
-fn can_move_safely(shared: &SharedVip<'_>, owner: &str, successor: &str) -> bool {
+fn can_move_safely(input: &PlanInput<'_>, shared: &SharedVip<'_>, owner: &str, successor: &str) -> bool {
     let has_dsr = |service| {
         fits_dsr_table(&shared.services) && shared.forwarding.is_reliable(shared.policy.dsr_mode(service), service)
     };
@@ -55,7 +70,9 @@ fn can_move_safely(shared: &SharedVip<'_>, owner: &str, successor: &str) -> bool
             || (has_dsr && *service.endpoint_nodes != [owner])
     };
 
-    shared.forwarding.can_query_peers()
+    // The owner only yields to an announcement.
+    input.config.announcements.is_some()
+        && shared.forwarding.can_query_peers()
         && shared
             .services
             .iter()

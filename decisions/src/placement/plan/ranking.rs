@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use smol_str::SmolStr;
 
-use super::early_takeover::has_stopped_answering;
+use super::early_takeover::{has_exited_without_vip, has_stopped_answering};
 use super::pod_preference::PodPreference;
 use super::{CandidateNode, ManagedService, PlanInput, SharedVip, fits_dsr_table};
 use crate::placement::election;
@@ -83,10 +83,12 @@ fn ranked_candidates<'a: 's, 's>(
     if shared.services.iter().any(|service| wants_endpoint_node(service)) {
         let nodes = input.candidates.iter().map(|(name, node)| (name.as_str(), node));
         let mut served: Vec<_> = nodes.filter(is_selected).collect();
-        // If a node that no longer answers for the VIP has the only Pods, another node must announce it.
+        // If a node that doesn't answer for the VIP has the only Pods, another node must announce it.
         served.retain(|(name, node)| {
             let has_agent = || !node.is_restarting && has_peer_state(input.peer_states, name, PeerState::Agent);
-            !has_stopped_answering(input, vip, (name, node)) || has_agent()
+            let lacks_vip =
+                has_stopped_answering(input, vip, (name, node)) || has_exited_without_vip(input, shared, (name, node));
+            !lacks_vip || has_agent()
         });
         shared.retain_endpoint_nodes(&mut served, |(name, _)| name, wants_endpoint_node);
         sort(&mut served);

@@ -85,7 +85,6 @@ struct PlannedCluster {
     uncontested: BTreeSet<IpAddr>,
     holders: HolderTable,
     previous_placements: BTreeMap<IpAddr, Placement>,
-    recent_releases: RecentReleases,
     conflicts: ConflictDetector,
     reserved: BTreeMap<IpAddr, ReservedBy>,
 }
@@ -119,7 +118,6 @@ impl PlannedCluster {
             uncontested: BTreeSet::new(),
             holders: HolderTable::default(),
             previous_placements: BTreeMap::new(),
-            recent_releases: RecentReleases::default(),
             conflicts: ConflictDetector::default(),
             reserved: BTreeMap::new(),
             network: kernel_snapshot().into(),
@@ -183,7 +181,6 @@ impl PlannedCluster {
             uncontested: &self.uncontested,
             holders: &self.holders,
             previous_placements: &self.previous_placements,
-            recent_releases: &self.recent_releases,
             network: &self.network,
             config: &self.config,
             conflicts: &self.conflicts,

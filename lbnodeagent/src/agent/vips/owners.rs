@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::Uptime;
 use decisions::placement::plan::{CandidateNode, MemberState, Placement, VipPlan, prefers_pod_node};
-use decisions::placement::recent_releases::RecentReleases;
 use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 use k8s_openapi::jiff::SignedDuration;
 use liveness::detector::{PeerState, ProbeTarget};
@@ -125,7 +123,6 @@ pub(super) struct VipOwnerTracker {
     silent_nodes: BTreeSet<String>,
     /// See [`NodeMeta::handback_count`].
     handback_count: u8,
-    recent_releases: RecentReleases,
 }
 
 impl VipOwnerTracker {
@@ -136,14 +133,6 @@ impl VipOwnerTracker {
     /// The nodes whose VIPs this node holds because they seemed dead.
     pub(super) fn replaced_owners(&self) -> BTreeSet<&String> {
         self.presumed_dead.values().collect()
-    }
-
-    pub(super) const fn recent_releases(&self) -> &RecentReleases {
-        &self.recent_releases
-    }
-
-    pub(super) fn expire_releases(&mut self, now: Uptime) {
-        self.recent_releases.expire(now);
     }
 
     pub(super) fn has_owner(&self, ip: IpAddr) -> bool {
@@ -212,11 +201,6 @@ impl VipOwnerTracker {
             };
             if let Some((service, _)) = services().next() {
                 ctx.metrics.record_winner_change(service);
-            }
-            let is_peer_running =
-                |node: &CandidateNode| node.state == MemberState::Member && previous != ctx.node_name();
-            if candidates.get(previous).is_some_and(is_peer_running) {
-                self.recent_releases.record(ctx.now.uptime, *ip, previous);
             }
 
             let Some(link) = link else { continue };

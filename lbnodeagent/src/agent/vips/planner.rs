@@ -292,7 +292,6 @@ impl VipPlanner {
             uncontested: &BTreeSet::new(),
             holders: self.holders.table(),
             previous_placements: &BTreeMap::new(),
-            recent_releases: self.owners.recent_releases(),
             network,
             config,
             conflicts: self.conflicts.detector(),
@@ -359,7 +358,6 @@ impl VipPlanner {
             uncontested: self.isolated.uncontested(),
             holders: self.holders.table(),
             previous_placements: &self.plan.placements,
-            recent_releases: self.owners.recent_releases(),
             network: &last_sync.network,
             config: &last_sync.config,
             conflicts: self.conflicts.detector(),
@@ -379,9 +377,6 @@ impl VipPlanner {
     ) -> (PlacementDecision, Vec<AddressChange>) {
         let now = ctx.now.uptime;
         self.conflicts.expire_results(now);
-        if scope == ReconcileScope::All {
-            self.owners.expire_releases(now);
-        }
         let input = self.plan_input(ctx, last_sync);
         let plan = match &scope {
             ReconcileScope::All => plan::plan_all(&input),

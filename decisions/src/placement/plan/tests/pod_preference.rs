@@ -96,3 +96,40 @@ fn holder_without_a_pod_stays_without_preemption() {
     cluster.holders.local.vips.insert(VIP);
     assert!(matches!(cluster.place_service(&service), Placement::Local(_)));
 }
+
+#[test]
+fn crashed_node_with_the_only_pod_is_skipped_unless_it_owns_the_vip() {
+    let unchanged: fn(&mut CandidateNode) = |_| ();
+    let (skipped, awaited): (&[_], &[_]) = (&[WORKER_11, WORKER_12], &[MASTER]);
+    for (name, owner, change, expected) in [
+        ("another node is the owner", WORKER_11, unchanged, skipped),
+        ("it is the owner", MASTER, unchanged, awaited),
+        (
+            "its agent may be paused",
+            WORKER_11,
+            |it| it.has_exited = false,
+            awaited,
+        ),
+        ("it can't yield", WORKER_11, |it| it.yields_vips = false, awaited),
+        (
+            "others would drop the traffic",
+            WORKER_11,
+            |it| it.lacks_dsr = true,
+            awaited,
+        ),
+    ] {
+        let mut cluster = cluster_with_node_rules(WORKER_11, DEFAULTS);
+        let crashed = cluster.candidates.get_mut(MASTER).unwrap();
+        crashed.state = MemberState::Departed(DepartureAge::JustNow);
+        (crashed.has_exited, crashed.yields_vips) = (true, true);
+        change(crashed);
+
+        // With session affinity, only nodes with a Pod are normally eligible.
+        let service = ManagedService {
+            is_sticky: true,
+            owners: [(VIP, owner.into())].into(),
+            ..local_service(&[MASTER], &[])
+        };
+        assert_eq!(ranking(&cluster, &[&service]), expected, "{name}");
+    }
+}
