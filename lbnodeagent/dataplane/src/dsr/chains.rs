@@ -218,7 +218,8 @@ pub(super) enum Chain {
     /// Adds 1 to the TTL, because the peer that sent the packet back has decremented it. Returns to the calling chain.
     RefundHop,
     /// Handles a packet whose DSCP looks like a DSR message but that didn't come from a peer. Clears the DSCP and
-    /// returns to the calling chain, or drops the packet if its TTL has run out.
+    /// returns to the calling chain, or drops the packet if its TTL has run out. Also turns the last reply of a search
+    /// back into an ordinary datagram.
     ClearStrayMessage,
     /// Drops a packet whose TTL has run out, or serves it locally. Returns to the calling chain if the packet can still
     /// be forwarded once more.

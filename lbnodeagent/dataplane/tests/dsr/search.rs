@@ -104,6 +104,37 @@ fn moved_vip_forwards_tcp_and_searches_udp() {
     });
 }
 
+#[test]
+fn searched_datagram_leaves_a_sticky_peer_that_has_lost_its_pod() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        let moved = |pods| {
+            let table = table_with_pods(pods).remote_only();
+            let table = table.with(|desired| desired.backends.is_sticky = true);
+            table.with_vips(|vip| vip.has_moved = true)
+        };
+        let search = async |packet| {
+            assert_eq!(node.exchange(packet).await, [(PEER_MACS[0], DSCP_QUERY, 0x43)]);
+            node.exchange(packet.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await
+        };
+
+        for family in FAMILIES {
+            write_table(&moved(&[1]));
+            assert_eq!(search(dns_query(family, 1001)).await, [(PEER_MACS[0], 0, 0x43)]);
+
+            // The peer would have to serve a `NotHere` message, and kube-proxy would drop it there.
+            write_table(&moved(&[2]));
+            let packet = dns_query(family, 1002);
+            assert_eq!(search(packet).await, [(PEER_MACS[0], 0, 0x43)]);
+            assert_eq!(
+                node.exchange(packet.sent_by(PEER_MACS[0], DSCP_RETURN)).await,
+                [(PEER_MACS[1], DSCP_NOT_HERE, 0x43)]
+            );
+            assert_eq!(search(dns_query(family, 1003)).await, [(PEER_MACS[1], 0, 0x43)]);
+        }
+    });
+}
+
 /// Most of these datagrams are DNS lookups, whose clients would wait for seconds.
 #[test]
 fn datagram_begins_its_flow_at_the_query_limit() {

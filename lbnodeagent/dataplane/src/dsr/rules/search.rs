@@ -7,7 +7,9 @@ use linux::netfilter::uapi::IPPROTO_UDP;
 use super::flow_state::OPEN_FLOW_MAPS;
 use super::messages::{DscpSignal, PEER_RATE_FACTOR};
 use super::packet::{is_from_peer, load_sender};
-use super::priority::{has_priority_bits, is_live_peer, load_hop_key, load_priority, lookup_priority, set_priority};
+use super::priority::{
+    has_backends_flag, has_priority_bits, is_live_peer, load_hop_key, load_priority, lookup_priority, set_priority,
+};
 use super::{ChainWriter, increment};
 use crate::dsr::backend_ids::BackendsId;
 use crate::dsr::chains::Chain::*;
@@ -107,6 +109,8 @@ impl ChainWriter<'_> {
             self.set_signal(DscpSignal::NotHere), self.load_backends();
             is_tcp_without_syn(), go_to(DeliverUntracked);
             self.is_quic_short_header(), go_to(DeliverUntracked);
+            // The client's remembered peer may have lost its Pods, and can only return a packet that isn't a message.
+            has_backends_flag(BackendsId::STICKY_FLAG), jump(ClearStrayMessage);
             increment(FlowCounter::Resolved), go_to(BeginFlow);
         }
 
