@@ -80,6 +80,10 @@ impl<'a> Cluster<'a> {
         cluster.prepare_hosts().await?;
         cluster.start_workloads().await?;
         try_join_all(nodes.iter().map(|node| cluster.load_rules(node))).await?;
+        // A host may have learned the MAC address of a second NIC, where a strict source check now drops its packets.
+        cluster
+            .run_on_switch("for host in $NODES; do ip -n $host neighbour flush all; done; ip neighbour flush all")
+            .await?;
         cluster.create_twins().await?;
         Ok(cluster)
     }
