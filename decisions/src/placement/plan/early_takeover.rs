@@ -48,13 +48,17 @@ pub(super) fn has_exited_without_vip(
     (name, node): (&str, &CandidateNode),
 ) -> bool {
     let is_served_anywhere = |&service: &&ManagedService| {
-        !service.is_traffic_local || shared.forwarding.forwards(shared.policy.dsr_mode(service), service)
+        let is_forwarded = || shared.forwarding.forwards(shared.policy.dsr_mode(service), service);
+        connections_can_follow(service) && (!service.is_traffic_local || is_forwarded())
     };
-    // The record can lag, so the node must be able to yield the VIP in case it has it after all.
+    // The record can lag, so a move must be harmless in case the node has the VIP after all.
     node.has_exited
         && node.yields_vips
         && input.config.announcements.is_some()
         && shared.recorded_owner() != Some(name)
+        && !input.holders.holders_of(input.local_node, shared.ip).contains(&name)
+        && shared.forwarding.can_query_peers()
+        && fits_dsr_table(&shared.services)
         && shared.services.iter().all(is_served_anywhere)
 }
 

@@ -43,6 +43,7 @@ struct NodeSetup {
     is_forced: bool,
     is_traffic_local: bool,
     has_moved: bool,
+    is_sticky: bool,
     previous_owner: Option<u8>,
 }
 
@@ -101,10 +102,10 @@ prop_compose! {
     fn node_setup()(
         search_order in Just(NODES.to_vec()).prop_shuffle(),
         pods in subsequence(&NODES, 0..=4),
-        (is_forced, is_traffic_local, has_moved) in any::<(bool, bool, bool)>(),
+        (is_forced, is_traffic_local, has_moved, is_sticky) in any::<(bool, bool, bool, bool)>(),
         previous_owner in option::weighted(0.3, any_node()),
     ) -> NodeSetup {
-        NodeSetup { search_order, pods, is_forced, is_traffic_local, has_moved, previous_owner }
+        NodeSetup { search_order, pods, is_forced, is_traffic_local, has_moved, is_sticky, previous_owner }
     }
 }
 
@@ -348,6 +349,7 @@ impl NetworkSetup {
             peer.seems_dead = self.seems_dead(peer.number.try_into().unwrap(), node);
         }
         table.backends.is_forced = setup.is_forced;
+        table.backends.is_sticky = setup.is_sticky;
         table.backends.may_fall_back = !setup.is_forced && !setup.is_traffic_local;
         table.backends.is_remote_only = setup.is_traffic_local && !setup.pods.is_empty() && !setup.pods.contains(&node);
         table.with_vips(|vip| {

@@ -71,6 +71,7 @@ struct NodeSetup {
     is_remote_only: bool,
     has_moved: bool,
     may_fall_back: bool,
+    is_sticky: bool,
     /// What the node's firewall does with SYNs for its Pod.
     policy: Option<&'static str>,
 }
@@ -132,11 +133,12 @@ prop_compose! {
         knows_second_bridge in weighted(0.7),
         is_remote_only in weighted(0.3),
         may_fall_back in weighted(0.7),
+        is_sticky in weighted(0.25),
         policy in option::weighted(0.4, select(&["drop", "reject"][..])),
     ) -> NodeSetup {
         NodeSetup {
             agent, peers, pods, previous_owner, flows, is_lan_bridged, knows_second_bridge, has_vips, has_proxy,
-            is_forced, is_remote_only, has_moved, may_fall_back, policy,
+            is_forced, is_remote_only, has_moved, may_fall_back, is_sticky, policy,
         }
     }
 }
@@ -214,6 +216,7 @@ impl NodeSetup {
         }
 
         table.backends.is_forced = self.is_forced;
+        table.backends.is_sticky = self.is_sticky;
         table.backends.is_remote_only = self.is_remote_only && !self.pods.is_empty();
         table.backends.may_fall_back = self.may_fall_back && !self.is_forced && !table.backends.is_remote_only;
         table.with_vips(|vip| {
@@ -409,7 +412,9 @@ impl NodeUnderTest {
 
         let is_lowered = output.ttl == 35 - cost;
         let is_decremented = output.ttl == (ttl - cost).min(u8::MAX - 1);
+        let ends_sticky_search = self.is_sticky && input.packet.protocol == 17 && output.dscp == 0;
         match ttl {
+            36.. if ends_sticky_search && is_lowered => true,
             36..=128 => is_decremented || (output.ttl == 249 && (output.dscp == DSCP_QUERY || is_icmp_error)),
             // A node that only answers a peer leaves the range check to that peer.
             129..=148 => is_lowered || (is_from_peer && is_decremented && output.dscp != DSCP_QUERY && cost == 1),

@@ -110,6 +110,7 @@ fn crashed_node_with_the_only_pod_is_skipped_unless_it_owns_the_vip() {
             |it| it.has_exited = false,
             awaited,
         ),
+        ("DSR has failed", WORKER_11, |it| it.lacks_evidence = true, awaited),
         ("it can't yield", WORKER_11, |it| it.yields_vips = false, awaited),
         (
             "others would drop the traffic",
