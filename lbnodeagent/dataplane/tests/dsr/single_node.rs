@@ -412,7 +412,7 @@ impl NodeUnderTest {
 
         let is_lowered = output.ttl == 35 - cost;
         let is_decremented = output.ttl == (ttl - cost).min(u8::MAX - 1);
-        let ends_sticky_search = self.is_sticky && input.packet.protocol == 17 && output.dscp == 0;
+        let ends_sticky_search = self.setup.is_sticky && input.packet.protocol == 17 && output.dscp == 0;
         match ttl {
             36.. if ends_sticky_search && is_lowered => true,
             36..=128 => is_decremented || (output.ttl == 249 && (output.dscp == DSCP_QUERY || is_icmp_error)),
