@@ -37,6 +37,7 @@ struct NetworkSetup {
 
 /// Nodes disagree about all of this for a moment even in a healthy network.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools)] // Independent settings.
 struct NodeSetup {
     search_order: Vec<u8>,
     pods: Vec<u8>,
