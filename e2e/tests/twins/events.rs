@@ -107,9 +107,6 @@ impl Step {
                     .delete_pods(|pod| pod.kind == Pods::OneNode, Termination::Immediate)
                     .await?;
                 sleep(AGENT_LAG).await;
-                // Otherwise kube-proxy may see a Service without Pods only now, and never see its twin without them.
-                let has_no_pod = |rules: &str| !rules.lines().any(leads_to_one_node_pod);
-                lab.wait_for_proxy_rules("has removed the Pod", has_no_pod).await?;
                 cluster.end_agent(target, Signal::SIGKILL).await?;
                 cluster.replace_pods(&pod_on_target, Termination::Immediate).await
             }
@@ -137,12 +134,6 @@ impl Step {
             Self::ToggleHiding => lab.set_hidden(Some(!cluster.setups.has("hidden-vips"))).await,
         }
     }
-}
-
-/// Whether a line of kube-proxy's rules sends a Service's traffic to [`Pods::OneNode`].
-fn leads_to_one_node_pod(line: &str) -> bool {
-    let is_dispatch = line.contains(" : goto service-") || line.starts_with("-A KUBE-SERVICES ");
-    is_dispatch && line.contains(&format!("-{}-", Pods::OneNode.app()))
 }
 
 /// Replaces the agents one by one. Meanwhile their DaemonSet has outdated Pods, by which they recognise a rollout.
