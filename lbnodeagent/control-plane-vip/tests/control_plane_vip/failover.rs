@@ -176,6 +176,12 @@ fn last_node_wakes_clients_on_link_and_behind_router() {
             neighbor.clone()
         };
 
+        // An IPv6 router can't resolve neighbours until its new link has a link-local address.
+        let own_server = SocketAddr::new(nodes[holder].host.address(address), API_PORT);
+        wait_until("the client reaches the holder's own IP", || {
+            client_host.enter(|| TcpStream::connect_timeout(&own_server, Duration::from_secs(5)).is_ok())
+        });
+
         let clients = connect_clients(&client_host, address);
         wait_until_listed(&network, &nodes[holder].host, &clients);
         network.set_port(&nodes[holder].host, "down");
