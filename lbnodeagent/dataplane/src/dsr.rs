@@ -181,8 +181,6 @@ pub struct DsrPlanner {
     pub peers: PeerList,
     /// This node's bridges.
     pub bridges: LocalBridges,
-    /// The links that admit only their own VIPs, by index and IP family.
-    pub closed_links: BTreeSet<(u32, Family)>,
     /// The nodes in other subnets.
     pub tunnel: TunnelPlanner,
     vips: VipTable,
@@ -342,7 +340,7 @@ impl DsrPlanner {
             let subnets = &self.peers.local().subnets;
             self.probe_targets = self
                 .vips
-                .probe_targets(subnets, &self.closed_links, &self.probe_targets);
+                .probe_targets(subnets, self.peers.closed_links(), &self.probe_targets);
         }
 
         self.health
@@ -564,7 +562,9 @@ impl DsrPlanner {
             let is_agentless = agentless.contains(&peer.number);
             let is_doubtful = !peer_hops(peer).any(|hop| verified.contains(&hop))
                 || (is_agentless && self.agentless_probes.misses(peer.number) > 0);
-            (peer.seems_dead, is_doubtful, is_agentless)
+            // A search for a routed VIP's flow ends at such a peer.
+            let is_behind_closed_link = peer.addresses.keys().all(|hop| nodes.closed_links.contains(hop));
+            (peer.seems_dead, is_doubtful, is_agentless, is_behind_closed_link)
         });
         queried.iter().map(|peer| peer.number).collect()
     }

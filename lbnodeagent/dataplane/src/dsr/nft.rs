@@ -26,7 +26,7 @@ use super::chains::Chain;
 use super::counters::{CounterValues, FlowCounter};
 use super::health::PeerHop;
 use super::kernel_support::{CopyMethod, copy_method, find_refusal_cause};
-use super::peers::DsrPeer;
+use super::peers::{DsrNodes, DsrPeer};
 use super::rules::ChainWriter;
 use super::sets::*;
 use super::tunnel::addresses::is_next_hop;
@@ -169,7 +169,11 @@ pub fn ignore_new_flows() -> io::Result<()> {
     change_existing_tables(|table, batch| {
         ChainWriter::new(table, batch).write_uninstalled_chain();
         if tunnel_sets::forget_peers(table, batch) && matches!(copy_method(table.family), Some(CopyMethod::Tee)) {
-            ChainWriter::new(table, batch).write_tee_chains(&read_peers(), None);
+            let nodes = DsrNodes {
+                peers: read_peers(),
+                ..DsrNodes::default()
+            };
+            ChainWriter::new(table, batch).write_tee_chains(&nodes, None);
         }
     })
 }
@@ -354,7 +358,7 @@ fn write_elements(
     match method {
         CopyMethod::Dup if is_full_sync => chains.write_dup_chains(),
         CopyMethod::Tee if is_full_sync || update.have_peers_changed => {
-            chains.write_tee_chains(&update.nodes.peers, update.paths.tunnel.as_ref());
+            chains.write_tee_chains(&update.nodes, update.paths.tunnel.as_ref());
         }
         CopyMethod::Dup | CopyMethod::Tee => {}
     }
@@ -412,11 +416,12 @@ fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<Se
 
     for peer in &nodes.peers {
         let number = peer.number.to_ne_bytes();
-        let Some((_, any_address)) = peer.link_addresses(family).next() else {
+        if peer.link_addresses(family).next().is_none() {
             continue;
-        };
+        }
         reachable.insert(peer.number);
-        addresses.push(map_element(&number, &address_bytes(any_address)));
+        let fallback = nodes.fallback_address(peer, family);
+        addresses.extend(fallback.map(|address| map_element(&number, &address_bytes(address))));
         live_peers.extend((!peer.seems_dead).then(|| set_element(&number)));
         macs.extend(peer.macs.iter().map(|mac| (*mac, number)));
 

@@ -166,6 +166,16 @@ pub struct DsrNodes {
     pub links: BTreeSet<u32>,
     /// This node's [Ethernet links](super::ethernet_links), on which it forwards the flows that it cannot serve.
     pub ethernet_links: BTreeSet<u32>,
+    /// The links that admit only their own VIPs, by index and IP family.
+    pub closed_links: BTreeSet<(u32, Family)>,
+}
+
+impl DsrNodes {
+    /// The address for packets that arrived on a link that the peer isn't on. The peer would drop them on a closed link.
+    pub(super) fn fallback_address(&self, peer: &DsrPeer, family: Family) -> Option<IpAddr> {
+        let is_open = |(link, _): &(u32, IpAddr)| !self.closed_links.contains(&(*link, family));
+        peer.link_addresses(family).find(is_open).map(|(_, address)| address)
+    }
 }
 
 /// This node, with its subnets and links.
@@ -213,6 +223,8 @@ struct PeerEntry {
 #[derive(Debug, Default)]
 pub struct PeerList {
     local: LocalNode,
+    /// See [`DsrNodes::closed_links`].
+    closed_links: BTreeSet<(u32, Family)>,
     entries: BTreeMap<String, PeerEntry>,
     /// When each unresponsive peer started to seem dead. Gossip may still list these peers as members.
     dead_since: BTreeMap<String, Uptime>,
@@ -244,6 +256,15 @@ impl PeerList {
         self.forget_local_addresses();
         self.forget_off_link_addresses(now);
         self.remove_where(|_, entry| entry.missing_since.is_some_and(|since| now >= since + ABSENCE_TIMEOUT));
+    }
+
+    pub fn set_closed_links(&mut self, links: BTreeSet<(u32, Family)>) {
+        self.has_changed |= links != self.closed_links;
+        self.closed_links = links;
+    }
+
+    pub(super) const fn closed_links(&self) -> &BTreeSet<(u32, Family)> {
+        &self.closed_links
     }
 
     /// Forgets peer addresses that now belong to this node, as after a DHCP server has swapped two leases.
@@ -496,6 +517,7 @@ impl PeerList {
             peers: peers.collect(),
             links: self.local.links.clone(),
             ethernet_links: self.local.ethernet_links.clone(),
+            closed_links: self.closed_links.clone(),
         }
     }
 

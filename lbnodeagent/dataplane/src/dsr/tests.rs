@@ -326,6 +326,16 @@ fn dead_peer_is_queried_last_and_then_removed() {
     assert_eq!(search_order_after(SECOND, ""), Some(vec![on_link, other]));
 }
 
+#[test]
+fn peer_behind_a_closed_link_is_queried_last() {
+    let mut fixture = PlannerFixture::new();
+    fixture.set_members([on_link_member(), member("far", 3, &["192.168.0.3/24"])]);
+    assert_eq!(fixture.written_search_order(), ["far", "on-link"]);
+
+    fixture.planner.peers.set_closed_links([(3, Family::V4)].into());
+    assert_eq!(fixture.written_search_order(), ["on-link", "far"]);
+}
+
 /// Returns how long open connections wait for a silent peer, in seconds, as (ports without DSR, ports with DSR).
 /// Assumes that the agent wakes only at its deadlines.
 fn waits_for_silent_peer(reset_after: Option<u16>, is_leaving: bool) -> (u64, u64) {
@@ -632,7 +642,7 @@ fn probes_use_vip_link_and_skip_mode_never() {
     assert_eq!(fixture.apply_next_update().unwrap().paths.verified.len(), 2);
 
     let mut fixture = PlannerFixture::new();
-    fixture.planner.closed_links = [(3, Family::V4)].into();
+    fixture.planner.peers.set_closed_links([(3, Family::V4)].into());
     assert_eq!(links(fixture.run_check(Ok(()), &[])), [(2, ip(ROUTED_VIP))]);
 
     let mut fixture = PlannerFixture::new();

@@ -68,3 +68,38 @@ fn new_connections_go_to_local_pods() {
         run_nft("-j list ruleset");
     });
 }
+
+/// Autoconfigured addresses can make peers of nodes in different racks, whose filters admit only that link's VIPs.
+#[test]
+fn closed_link_carries_only_the_packets_that_arrived_on_it() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        let arrival_link = nix::net::if_::if_nametoindex("eth0").unwrap();
+        let other_link = arrival_link + 100;
+        let table = |pod, peer_link, closed_link| {
+            table_with_pods(&[pod]).with(|desired| {
+                desired.backends.is_remote_only = pod != 0;
+                desired.nodes.closed_links = FAMILIES.map(|family| (closed_link, family)).into();
+                let addresses = &mut desired.nodes.peers[0].addresses;
+                *addresses = addresses
+                    .iter()
+                    .map(|((_, family), ip)| ((peer_link, *family), *ip))
+                    .collect();
+            })
+        };
+
+        for family in FAMILIES {
+            for (port, link) in [(1001, arrival_link), (1002, other_link)] {
+                write_table(&table(1, link, arrival_link));
+                assert_eq!(node.next_hop(dns_query(family, port)).await, PEER_MACS[0]);
+            }
+
+            // Nothing listens, so the node that serves a datagram replies with an ICMP error.
+            let session = dns_query(family, 1003);
+            write_table(&table(1, other_link, other_link));
+            assert_eq!(node.next_hop(session).await, ROUTER_MAC);
+            write_table(&table(0, other_link, other_link));
+            assert_eq!(node.next_hop(session).await, ROUTER_MAC, "the Pod has moved here");
+        }
+    });
+}

@@ -163,7 +163,7 @@ pub(super) fn table_with_peers(count: u8, pods: &[u8]) -> DesiredTable {
             local: backend_node(0),
             peers: (1..=count).map(peer).collect(),
             links: [link].into(),
-            ethernet_links: BTreeSet::new(),
+            ..DsrNodes::default()
         },
         backends: BackendNodes {
             weights: pods

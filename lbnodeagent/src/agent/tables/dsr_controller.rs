@@ -179,7 +179,7 @@ impl DsrController {
     }
 
     pub(crate) fn set_closed_links(&mut self, links: BTreeSet<(u32, Family)>) {
-        self.planner.closed_links = links;
+        self.planner.peers.set_closed_links(links);
     }
 
     pub(crate) fn record_tunnel_refusal(&mut self, ctx: &Context) {

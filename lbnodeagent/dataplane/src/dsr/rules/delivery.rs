@@ -20,7 +20,7 @@ use super::{ChainWriter, increment};
 use crate::dsr::chains::Chain;
 use crate::dsr::chains::Chain::*;
 use crate::dsr::counters::FlowCounter;
-use crate::dsr::peers::DsrPeer;
+use crate::dsr::peers::{DsrNodes, DsrPeer};
 use crate::dsr::sets::*;
 use crate::dsr::tunnel::TunnelPaths;
 
@@ -69,24 +69,26 @@ impl ChainWriter<'_> {
 
     /// Like [`Self::write_dup_chains`], but uses the `TEE` target because the kernel lacks `dup`. This takes a separate
     /// rule for every peer address.
-    pub(in crate::dsr) fn write_tee_chains(&mut self, peers: &[DsrPeer], tunnel: Option<&TunnelPaths>) {
+    pub(in crate::dsr) fn write_tee_chains(&mut self, nodes: &DsrNodes, tunnel: Option<&TunnelPaths>) {
         self.reset_copy_chains();
         if let Some(tunnel) = tunnel {
-            self.write_tunnel_tee_rules(peers, tunnel);
+            self.write_tunnel_tee_rules(&nodes.peers, tunnel);
         }
-        for peer in peers {
-            let hops: Vec<_> = peer.link_addresses(self.table.family).collect();
+        for peer in &nodes.peers {
+            // The fallback address matches packets from any link, so its rule comes last.
+            let fallback = nodes.fallback_address(peer, self.table.family);
+            let mut hops: Vec<_> = peer.link_addresses(self.table.family).collect();
+            hops.sort_by_key(|(_, address)| Some(*address) == fallback);
 
-            // The peer's first address is the fallback for packets that arrived on a link that the peer isn't on, so
-            // its rule comes last.
-            for (index, (link, address)) in hops.into_iter().enumerate().rev() {
+            for (link, address) in hops {
                 let send = || send_copy(tee_to(&address_bytes(address)));
                 rules! { self, CopyProbe;
                     has_tcp_number(TCP_SEQUENCE_OFFSET, peer.number), has_tcp_number(TCP_ACK_NUMBER_OFFSET, link),
                         send();
                 }
 
-                let is_on_link = (index > 0).then(|| has_meta(KEY_REG, MetaKey::InputInterface, &link.to_ne_bytes()));
+                let is_on_link = (Some(address) != fallback)
+                    .then(|| has_meta(KEY_REG, MetaKey::InputInterface, &link.to_ne_bytes()));
                 let is_hop = sequence([compare_priority(Equal, peer.number), sequence(is_on_link)]);
                 for (chain, verdict) in peer_chains() {
                     rules! { self, chain; is_hop.clone(), send(), verdict; }
