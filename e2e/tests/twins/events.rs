@@ -110,7 +110,11 @@ impl Step {
                 cluster.end_agent(target, Signal::SIGKILL).await?;
                 cluster.replace_pods(&pod_on_target, Termination::Immediate).await
             }
-            Self::MovePodWithoutAgent => cluster.replace_pods(&pod_on_other, Termination::Immediate).await,
+            Self::MovePodWithoutAgent => {
+                // New clients have to resolve the VIPs while the agent is away.
+                cluster.forget_neighbors().await?;
+                cluster.replace_pods(&pod_on_other, Termination::Immediate).await
+            }
             Self::RestartAgent => {
                 cluster.start_agent(target).await?;
                 cluster.replace_pods(&pod_on_target, Termination::Immediate).await

@@ -93,6 +93,29 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         },
     },
     Exception {
+        reason: "A hidden IPv6 VIP needs a running agent on some node, as every VIP needs one of MetalLB's speakers",
+        manual: (
+            "announcing-reference.md",
+            "while no agent can, new clients don't reach it",
+        ),
+        applies: |alarm| {
+            let has = |name| alarm.setups.has(name);
+            let has_one_candidate = |pool| {
+                let has_two_nodes = has("two-nodes") || (has("two-racks") && pool == Pool::Lan);
+                has("one-node") || (has_two_nodes && has("excluded-control-plane"))
+            };
+            let lacks_agent = match alarm.step {
+                Step::CrashWhilePodRestarts | Step::MovePodWithoutAgent => alarm.is_about_failures(),
+                Step::RestartAgent => alarm.fault == Fault::Outage,
+                _ => false,
+            };
+            lacks_agent
+                && has("calico-first-found")
+                && alarm.path.is_some_and(|path| !path.is_ipv4())
+                && alarm.service_is(|service| service.pool != Pool::Routed && has_one_candidate(service.pool))
+        },
+    },
+    Exception {
         reason: "An agent doubts that it reaches Pods on nodes that can't announce the VIP, because their replies may get lost",
         manual: (
             "dsr-reference.md",
