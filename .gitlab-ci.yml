@@ -40,6 +40,7 @@ test:
     matrix:
       - {PARTS: format shellcheck deny unit cross-check chart}
       - {PARTS: e2e, SHARD: [1/3, 2/3, 3/3]}
+      - {PARTS: twins}
       - {PARTS: versions vm simulation}
   # Releases are built from their commits, to test upgrades.
   variables: {GIT_DEPTH: 0}

@@ -70,14 +70,16 @@ endif
 
 # Number of labs that run at a time. A lab is an end-to-end test with its own cluster. Four labs keep two cores busy.
 # The targets with debug builds run two, because four can starve an API server for seconds.
-THREADS ?= $(if $(filter quick-labs smoke-labs twins,$(MAKECMDGOALS)),2,4)
+THREADS ?= $(if $(filter quick-labs smoke-labs,$(MAKECMDGOALS)),2,4)
+# The twin test compares deadlines, so it leaves a third of two cores idle.
+TWIN_THREADS ?= 3
 # Makes `make e2e` run only some of the labs. For example, 2/3 is the second of three shards. The default is all labs.
 SHARD ?=
 
 # `make vm` needs an amd64 host, because it runs the host's programs on an amd64 kernel.
 IS_AMD64 := $(filter x86_64,$(shell uname -m))
 
-# `make e2e`, `make vm` and `make simulation` all use these Cargo options, so that they share one build. If they
+# `make e2e`, `twins`, `vm` and `simulation` all use these Cargo options, so that they share one build. If they
 # selected different packages, Cargo would recompile the dependencies with different features.
 optimised := --quiet --locked --profile optimised --package allocator --package lbnodeagent --test simulation
 build_optimised := cargo build $(optimised) --bins
@@ -86,7 +88,7 @@ build_optimised := cargo build $(optimised) --bins
 image_programs = $${PURELB_BIN_DIR:-$$(images/compile "$$(uname -m)-unknown-linux-musl" allocator lbnodeagent)}
 
 # Selects the programs that `make twins` tests.
-twin_programs = $(if $(RELEASED),PURELB_BIN_DIR=$$(e2e/released/build | tail -n 1))
+twin_programs = PURELB_BIN_DIR=$(if $(RELEASED),$$(e2e/released/build | tail -n 1),$(abspath $(or $(PURELB_BIN_DIR),target/optimised)))
 
 # All tests and e2e/labs share one debug build. Clippy runs as part of that build, because a separate run would check
 # all dependencies again. Each command passes --workspace, because selecting fewer packages would make Cargo recompile
@@ -196,7 +198,7 @@ check: format check-tests ## Check format and lints, and run the tests that need
 lab: demo-build ## Open a shell in a cluster with Bellwether installed
 	@target/debug/demo --shell
 
-test-all: PARTS := fetch format shellcheck deny unit cross-check chart e2e versions vm simulation
+test-all: PARTS := fetch format shellcheck deny unit cross-check chart e2e twins versions vm simulation
 test-all: LEFT_OUT := '' 'Left out: other network plugins, firewalls, kubeadm, conformance and the slow tests. To run them: sudo make platforms'
 test-all: ## Run all tests and labs on the newest Kubernetes (PARTS="unit chart" runs some parts, also with `make test`)
 	+@$(run_parts)
@@ -323,7 +325,7 @@ e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNET
 	  .ci/not-run 'this clone lacks the releases (git fetch --unshallow)' $(RELEASE_TESTS); \
 	fi; \
 	PURELB_BIN_DIR=$(abspath $(or $(PURELB_BIN_DIR),target/optimised)) SHARD=$(SHARD) \
-	  e2e/labs --test-threads $(THREADS) $$skipped $$(.ci/bridge-netfilter) $(if $(SHARD),,&& target/debug/e2e-rights) || status=1; \
+	  e2e/labs --test-threads $(THREADS) --skip twins::cluster_ $$skipped $$(.ci/bridge-netfilter) $(if $(SHARD),,&& target/debug/e2e-rights) || status=1; \
 	KEEP= target/debug/demo | tail -n 20 || status=1; \
 	$(if $(SHARD),.ci/not-run 'it needs target/e2e-rights of all shards' make rights;) \
 	exit $$status
@@ -410,10 +412,11 @@ slow-tests: needs-test kubernetes ## Test the log of `api-address` after minutes
 	$(cargo_test) --quiet --test control_plane_vip -- --ignored minutes_without_ready_server
 
 twins: needs-smoke needs-rust demo-kubernetes ## Compare Services with plain twins in every pair of setups (SEED=1: other combinations; RELEASED=1: the last release)
+	$(if $(RELEASED)$(PURELB_BIN_DIR),,$(build_optimised))
 ifdef TWIN_SETUPS
 	$(twin_programs) e2e/labs --nocapture --ignored twins::chosen
 else
-	$(twin_programs) TWIN_SEED=$(SEED) e2e/labs --test-threads $(THREADS) twins::cluster_
+	$(twin_programs) TWIN_SEED=$(SEED) e2e/labs --test-threads $(TWIN_THREADS) twins::cluster_
 endif
 
 new-seeds: first_seed := $(or $(SEED),$(shell date +%s))

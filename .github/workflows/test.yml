@@ -42,6 +42,7 @@ jobs:
           - {PARTS: e2e, SHARD: 1/3}
           - {PARTS: e2e, SHARD: 2/3}
           - {PARTS: e2e, SHARD: 3/3}
+          - {PARTS: twins}
           - {PARTS: versions vm simulation}
     runs-on: ubuntu-24.04
     # The tests create network namespaces, mount file systems and load br_netfilter. They need more than the 14 GB that a runner promises.
