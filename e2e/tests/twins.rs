@@ -136,7 +136,8 @@ async fn run_events(cluster: &mut Cluster<'_>, events: &[Event], report: &mut Re
             continue;
         }
 
-        // On a busy machine, kube-proxy can update a Service many seconds after its twin, but rarely twice in a row.
+        // The EndpointSlice controller backs off for seconds if its cache is behind. A Service can therefore be
+        // updated long after its twin, but rarely twice in a row.
         let suspects = run_event(cluster, &observer, *event, report, &BTreeSet::new()).await?;
         if !suspects.is_empty() {
             run_event(cluster, &observer, *event, report, &suspects).await?;
@@ -166,7 +167,8 @@ async fn run_event(
             cluster.save_udp_flows(&format!("{step:?}")).await?;
         }
         if step.is_repeatable() && !suspects.contains(step) {
-            for alarm in seen.alarms.extract_if(.., |alarm| is_new(alarm, Fault::Outage)) {
+            let is_outage = |alarm: &mut Alarm| is_new(alarm, Fault::Outage) || is_new(alarm, Fault::UdpOutage);
+            for alarm in seen.alarms.extract_if(.., is_outage) {
                 report::print_unconfirmed(&alarm, event);
                 new_suspects.insert(*step);
             }

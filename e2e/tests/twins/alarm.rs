@@ -12,6 +12,9 @@ pub(super) enum Fault {
     /// New connections still fail, or are refused more slowly, at the end of the step.
     WorseThanTwin,
     BrokenConnection,
+    /// A UDP session went without a live Pod for a part of the step.
+    UdpOutage,
+    /// It still has none at the end of the step.
     WorseUdpSession,
     /// A stranger got a reply.
     Exposure,
@@ -52,7 +55,7 @@ impl Alarm {
     pub(super) const fn is_about_failures(&self) -> bool {
         matches!(
             self.fault,
-            Fault::Outage | Fault::WorseThanTwin | Fault::WorseUdpSession
+            Fault::Outage | Fault::WorseThanTwin | Fault::UdpOutage | Fault::WorseUdpSession
         )
     }
 }

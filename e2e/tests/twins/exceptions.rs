@@ -16,7 +16,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "A UDP session stays with its terminating Pod on purpose, so that stateful protocols can finish",
         manual: ("dsr-reference.md", "a UDP session keeps its Pod"),
         applies: |alarm| {
-            alarm.fault == Fault::WorseUdpSession
+            matches!(alarm.fault, Fault::UdpOutage | Fault::WorseUdpSession)
                 && matches!(alarm.step, Step::EvictPod | Step::Drain)
                 && alarm.service_is(|service| service.policy == Policy::Local)
         },
@@ -96,7 +96,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "A hidden IPv6 VIP needs a running agent on some node, as every VIP needs one of MetalLB's speakers",
         manual: (
             "announcing-reference.md",
-            "while no agent can, new clients don't reach it",
+            "While no agent can, nothing answers NDP for it",
         ),
         applies: |alarm| {
             let has = |name| alarm.setups.has(name);
@@ -105,7 +105,11 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
                 has("one-node") || (has_two_nodes && has("excluded-control-plane"))
             };
             let lacks_agent = match alarm.step {
-                Step::CrashWhilePodRestarts | Step::MovePodWithoutAgent => alarm.is_about_failures(),
+                Step::CrashWhilePodRestarts | Step::MovePodWithoutAgent => {
+                    // The lab's agents have no Pods whose crash `check` could see, and a single node has no peers.
+                    let is_unnoticed = alarm.fault == Fault::SilentCheck && has("one-node");
+                    alarm.is_about_failures() || alarm.fault == Fault::BrokenConnection || is_unnoticed
+                }
                 Step::RestartAgent => alarm.fault == Fault::Outage,
                 _ => false,
             };

@@ -347,7 +347,13 @@ async fn find_worse_udp_sessions(cluster: &Cluster<'_>, sessions: Vec<(Path, [Ud
         let is_comparable = !depends_on_luck(cluster, &path) && !lacks_twin_owner(cluster, &path);
         if is_comparable && verdicts::is_udp_session_worse([&ours, &twin], is_live) {
             let detail = format!("{} beside {} (o: an old Pod)", describe(&ours), describe(&twin));
-            found.push((Fault::WorseUdpSession, path, detail));
+            let has_recovered = ours.last().and_then(Option::as_deref).is_some_and(is_live);
+            let fault = if has_recovered {
+                Fault::UdpOutage
+            } else {
+                Fault::WorseUdpSession
+            };
+            found.push((fault, path, detail));
         }
     }
     Ok(found)
