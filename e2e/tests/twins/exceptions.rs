@@ -40,11 +40,15 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         },
     },
     Exception {
-        reason: "Without node IPs in the subnet there is no DSR, so connections break when a VIP returns to its node",
-        manual: ("vlan.md", "and again when it returns"),
+        reason: "Without node IPs in the subnet there is no DSR, so connections break when a VIP moves. Across racks, no peer can see that a kernel keeps its VIPs during an upgrade",
+        manual: (
+            "vlan.md",
+            "and again when it returns. If nodes share no subnet at all, as in different racks, an upgrade can move \
+             VIPs too",
+        ),
         applies: |alarm| {
             alarm.fault == Fault::BrokenConnection
-                && alarm.step != Step::UpgradeAgents
+                && (alarm.step != Step::UpgradeAgents || alarm.setups.has("two-racks"))
                 && alarm.setups.has("vlan-without-node-ips")
                 && alarm.service_is(|service| service.pool.is_on_vlan())
         },
@@ -79,17 +83,21 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         },
     },
     Exception {
-        reason: "Only an agent advertises and withdraws a routed VIP, as only MetalLB's speaker does",
+        reason: "Only an agent advertises a routed VIP, or announces a VIP that DSR can't forward to it, as only MetalLB's speaker does",
         manual: (
             "failover-reference.md",
-            "it doesn't advertise the VIP until an agent starts",
+            "it doesn't advertise the VIP until an agent starts. Nor does it take over a local VIP",
         ),
         applies: |alarm| {
-            (alarm.is_about_failures() || alarm.fault == Fault::SilentCheck)
+            let is_unadvertised = (alarm.is_about_failures() || alarm.fault == Fault::SilentCheck)
                 && matches!(alarm.step, Step::CrashWhilePodRestarts | Step::MovePodWithoutAgent)
-                && alarm.service_is(|service| {
-                    (service.pool, service.policy, service.pods) == (Pool::Routed, Policy::Local, Pods::OneNode)
-                })
+                && alarm.service_is(|service| service.pool == Pool::Routed);
+            let is_unannounced = alarm.is_about_failures()
+                && alarm.step == Step::CrashWhilePodRestarts
+                && alarm.setups.has("vlan-without-node-ips")
+                && alarm.service_is(|service| service.pool.is_on_vlan());
+            (is_unadvertised || is_unannounced)
+                && alarm.service_is(|service| (service.policy, service.pods) == (Policy::Local, Pods::OneNode))
         },
     },
     Exception {
