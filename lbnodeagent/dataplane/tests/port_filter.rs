@@ -154,6 +154,43 @@ fn assert_connects(client: &NeighborHost, vip: &str, port: u16, expected: Result
     );
 }
 
+/// A routing rule stands for a VIP that is added while a packet is between the filter and the routing decision.
+#[test]
+fn other_ports_are_closed_if_the_vip_becomes_local_after_prerouting() {
+    in_namespace(async || {
+        let client = add_vips_and_client();
+        let servers = [(80, 10_000), (22, 300)].map(|(port, milliseconds)| {
+            let server = UdpSocket::bind(("::", port)).unwrap();
+            let timeout = Duration::from_millis(milliseconds);
+            server.set_read_timeout(Some(timeout)).unwrap();
+            server
+        });
+
+        for (option, vip, node) in [("-4", "10.99.0.9", "10.31.0.9"), ("-6", "fd00:99::9", "2001:db8::9")] {
+            ip(&format!("{option} rule add iif eth0 table 100"));
+            ip(&format!("{option} route add local {vip} dev lo table 100"));
+            client.ip(&format!("{option} route add {vip} via {node}"));
+
+            let mut filter = PortFilterPlanner::default();
+            let policy = VipFilter {
+                is_filtered: true,
+                is_unproxied: true,
+                service_ports: [(17, 80)].into(),
+                ..VipFilter::default()
+            };
+            filter.set_policy(addr(vip), policy);
+            write_planned(&mut filter);
+
+            let socket = client.run(|| UdpSocket::bind("[::]:0").unwrap());
+            for port in [22, 80] {
+                socket.send_to(b"hello", (addr(vip), port)).unwrap();
+            }
+            let is_received = servers.each_ref().map(|server| server.recv(&mut [0; 8]).is_ok());
+            assert_eq!(is_received, [true, false], "{vip}");
+        }
+    });
+}
+
 #[test]
 fn closed_port_refuses_only_new_flows_from_outside() {
     in_namespace(async || {

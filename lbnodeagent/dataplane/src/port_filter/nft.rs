@@ -34,13 +34,16 @@
 //!     chain input {
 //!         type filter hook input priority 200; policy accept;
 //!         ip daddr != @addresses accept
-//!         ip daddr @unproxied accept
 //!         tcp flags ! syn accept
 //!         ct status dnat accept
 //!         ip saddr @nodes th dport 7934 accept      # the same for 7935
 //!         ct state new ip daddr . meta l4proto . th dport @ports goto untranslated
+//!         meta l4proto icmp accept
+//!         iif lo accept
+//!         ct state new counter drop
 //!     }
 //!     chain untranslated {
+//!         ip daddr @unproxied accept
 //!         iif lo meta l4proto tcp reject with tcp reset
 //!         counter drop
 //!     }
@@ -82,7 +85,8 @@
 //! still applies.
 //!
 //! The `fib` match limits the filter to VIPs that are on this node. Packets that the node merely routes, such as those
-//! from its Pods, are filtered by the node that receives them.
+//! from its Pods, are filtered by the node that receives them. A VIP can be added between that match and the routing
+//! decision, so `input` drops new connections to other ports too.
 //!
 //! `from-outside` needs connection tracking to spare open flows, and DSR runs directly after that. DSR therefore
 //! forwards no new flows to a closed port, so that the node that receives them refuses them.
@@ -246,7 +250,8 @@ pub(super) fn read_dropped_packets(name: &'static str) -> [Option<u64>; 2] {
     FAMILIES.map(|family| {
         let table = NftTable::new(name, family);
         let read = |chain| parse_rule_counter(table.read_rules(chain).ok()?.last()?);
-        Some(read(PREROUTING_CHAIN)? + read(UNTRANSLATED_CHAIN)? + read(TRANSLATED_CHAIN).unwrap_or_default())
+        let others: u64 = [INPUT_CHAIN, TRANSLATED_CHAIN].into_iter().filter_map(read).sum();
+        Some(read(PREROUTING_CHAIN)? + read(UNTRANSLATED_CHAIN)? + others)
     })
 }
 
@@ -287,10 +292,6 @@ pub(super) fn add_prerouting_chain(
     first_check: Option<NftExpr>,
     batch: &mut NftBatch,
 ) {
-    let icmp = match table.family {
-        Family::V4 => IPPROTO_ICMP,
-        Family::V6 => IPPROTO_ICMPV6,
-    };
     table.add_chain(batch, PREROUTING_CHAIN, Some(hook));
     rules! { table, batch, PREROUTING_CHAIN; has_ct_state(CT_ESTABLISHED | CT_RELATED), accept_packet(); }
     if let Some(rule) = first_check {
@@ -302,12 +303,20 @@ pub(super) fn add_prerouting_chain(
     for is_open in port_matches(table, OPEN_SETS) {
         rules! { table, batch, PREROUTING_CHAIN; is_open, accept_packet(); }
     }
-    rules! { table, batch, PREROUTING_CHAIN;
+    accept_icmp_and_loopback(table, PREROUTING_CHAIN, batch);
+    accept_agent_probes(table, PREROUTING_CHAIN, batch);
+    rules! { table, batch, PREROUTING_CHAIN; is_local_destination(), rule_counter(), drop_packet(); }
+}
+
+fn accept_icmp_and_loopback(table: NftTable, chain: &str, batch: &mut NftBatch) {
+    let icmp = match table.family {
+        Family::V4 => IPPROTO_ICMP,
+        Family::V6 => IPPROTO_ICMPV6,
+    };
+    rules! { table, batch, chain;
         is_protocol(icmp), accept_packet();
         is_from_link(LOOPBACK_IFINDEX), accept_packet();
     }
-    accept_agent_probes(table, PREROUTING_CHAIN, batch);
-    rules! { table, batch, PREROUTING_CHAIN; is_local_destination(), rule_counter(), drop_packet(); }
 }
 
 fn add_outside_chains(table: NftTable, resets: ResetSupport, batch: &mut NftBatch) {
@@ -332,6 +341,9 @@ fn add_outside_chains(table: NftTable, resets: ResetSupport, batch: &mut NftBatc
 
 pub(super) fn add_input_chains(table: NftTable, hook: ChainHook, resets: ResetSupport, batch: &mut NftBatch) {
     table.add_chain(batch, UNTRANSLATED_CHAIN, None);
+    rules! { table, batch, UNTRANSLATED_CHAIN;
+        table.load_destination(KEY_REG), is_in_set(UNPROXIED_SET), accept_packet();
+    }
     if resets != ResetSupport::None {
         rules! { table, batch, UNTRANSLATED_CHAIN;
             is_from_link(LOOPBACK_IFINDEX), is_protocol(IPPROTO_TCP), reject_with_tcp_reset();
@@ -342,7 +354,6 @@ pub(super) fn add_input_chains(table: NftTable, hook: ChainHook, resets: ResetSu
     table.add_chain(batch, INPUT_CHAIN, Some(hook));
     rules! { table, batch, INPUT_CHAIN;
         table.load_destination(KEY_REG), is_not_in_set(ADDRESSES_SET), accept_packet();
-        table.load_destination(KEY_REG), is_in_set(UNPROXIED_SET), accept_packet();
         // Let the kernel send a reset to a client whose connection no longer exists.
         is_tcp_without_syn(), accept_packet();
         is_ct_dnat(), accept_packet();
@@ -351,6 +362,8 @@ pub(super) fn add_input_chains(table: NftTable, hook: ChainHook, resets: ResetSu
     for is_open in port_matches(table, OPEN_SETS) {
         rules! { table, batch, INPUT_CHAIN; has_ct_state(CT_NEW), is_open, go_to(UNTRANSLATED_CHAIN); }
     }
+    accept_icmp_and_loopback(table, INPUT_CHAIN, batch);
+    rules! { table, batch, INPUT_CHAIN; has_ct_state(CT_NEW), rule_counter(), drop_packet(); }
 }
 
 fn add_translated_chain(table: NftTable, batch: &mut NftBatch) {
