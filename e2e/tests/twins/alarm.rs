@@ -14,7 +14,7 @@ pub(super) enum Fault {
     BrokenConnection,
     /// A UDP session went without a live Pod for a part of the step.
     UdpOutage,
-    /// It still has none at the end of the step.
+    /// It still has none ten seconds after the step.
     WorseUdpSession,
     /// A stranger got a reply.
     Exposure,

@@ -17,7 +17,9 @@ use super::alarm::{Alarm, Fault};
 use super::cluster::Cluster;
 use super::events::Step;
 use super::services::{Pods, Policy, Pool, ServiceOption, Side, TestService};
-use super::traffic::{Attempt, Client, Clients, DATAGRAM_INTERVAL, OpenConnection, Outcome, Path, Port, Reply};
+use super::traffic::{
+    Attempt, Client, Clients, DATAGRAM_INTERVAL, OpenConnection, Outcome, Path, Port, Reply, UdpSession,
+};
 use super::verdicts::{self, BURST_SIZE};
 use crate::fixtures::LONG_TIMEOUT;
 
@@ -31,9 +33,11 @@ const BURST_PAUSE: Duration = Duration::from_millis(40);
 const OPEN_CONNECTIONS: usize = 2;
 /// For each path of a twin, before and after the agents start.
 const BASELINE_SIZE: u32 = 6;
+/// How many more datagrams a failing UDP session may send. A stalled API server delays kube-proxy, but not forever.
+const RECOVERY_DATAGRAMS: usize = 20;
 
 type Attempts = BTreeMap<Path, Vec<Attempt>>;
-type UdpSession = JoinHandle<io::Result<Vec<Option<String>>>>;
+type UdpTask = JoinHandle<io::Result<UdpSession>>;
 
 /// The clients' results for one step.
 pub(super) struct Observation {
@@ -145,7 +149,7 @@ impl Observer {
         cluster: &Cluster<'_>,
         step: Step,
         done: &watch::Receiver<bool>,
-    ) -> (Vec<OpenConnection>, Vec<(Path, [UdpSession; 2])>) {
+    ) -> (Vec<OpenConnection>, Vec<(Path, [UdpTask; 2])>) {
         let paths =
             self.paths.iter().copied().filter(|path| {
                 path.client == Client::Outside && cluster.has_live_pod(path.service) && !step.resets_node()
@@ -333,7 +337,7 @@ async fn find_broken_connections(
     Ok(found)
 }
 
-async fn find_worse_udp_sessions(cluster: &Cluster<'_>, sessions: Vec<(Path, [UdpSession; 2])>) -> Result<Vec<Found>> {
+async fn find_worse_udp_sessions(cluster: &Cluster<'_>, sessions: Vec<(Path, [UdpTask; 2])>) -> Result<Vec<Found>> {
     let live_pods: BTreeSet<_> = cluster.pods.iter().map(|pod| pod.name.as_str()).collect();
     let is_live = |pod: &str| live_pods.contains(pod);
     let describe = |pods: &[Option<String>]| -> String {
@@ -341,20 +345,24 @@ async fn find_worse_udp_sessions(cluster: &Cluster<'_>, sessions: Vec<(Path, [Ud
         pods.iter().map(letter).collect()
     };
 
-    let mut found = Vec::new();
+    let mut worse = Vec::new();
     for (path, [ours, twin]) in sessions {
         let (ours, twin) = (ours.await??, twin.await??);
         let is_comparable = !depends_on_luck(cluster, &path) && !lacks_twin_owner(cluster, &path);
-        if is_comparable && verdicts::is_udp_session_worse([&ours, &twin], is_live) {
-            let detail = format!("{} beside {} (o: an old Pod)", describe(&ours), describe(&twin));
-            let has_recovered = ours.last().and_then(Option::as_deref).is_some_and(is_live);
-            let fault = if has_recovered {
-                Fault::UdpOutage
-            } else {
-                Fault::WorseUdpSession
-            };
-            found.push((fault, path, detail));
+        if is_comparable && verdicts::is_udp_session_worse([&ours.pods, &twin.pods], is_live) {
+            let [first, second] = [&ours, &twin].map(|session| describe(&session.pods));
+            worse.push((path, ours, format!("{first} beside {second} (o: an old Pod)")));
         }
     }
-    Ok(found)
+
+    let last_pods = join_all(worse.iter().map(|(_, session, _)| session.resume(RECOVERY_DATAGRAMS))).await;
+    let found = worse.into_iter().zip(last_pods).map(|((path, _, detail), pod)| {
+        let fault = if pod.as_deref().is_some_and(is_live) {
+            Fault::UdpOutage
+        } else {
+            Fault::WorseUdpSession
+        };
+        (fault, path, detail)
+    });
+    Ok(found.collect())
 }

@@ -279,12 +279,12 @@ impl Clients {
         })
     }
 
-    /// Sends datagrams from one port until the step ends, and returns the Pod that answered each.
+    /// Sends datagrams from one port until the step ends.
     pub(super) fn start_udp_session(
         &self,
         (path, side): (Path, Side),
         done: watch::Receiver<bool>,
-    ) -> JoinHandle<io::Result<Vec<Option<String>>>> {
+    ) -> JoinHandle<io::Result<UdpSession>> {
         self.spawn(path, async move {
             let (source, server) = path.endpoints(side);
             let socket = UdpSocket::bind(source).await?;
@@ -292,14 +292,37 @@ impl Clients {
 
             let mut pods = Vec::new();
             while !*done.borrow() {
-                let next = Instant::now() + DATAGRAM_INTERVAL;
-                let reply = timeout_at(next, echo(&socket)).await;
-                pods.push(reply.ok().and_then(Result::ok).map(|reply| reply.pod));
-                tokio::time::sleep_until(next).await;
+                pods.push(send_datagram(&socket).await);
             }
-            Ok(pods)
+            Ok(UdpSession { socket, pods })
         })
     }
+}
+
+pub(super) struct UdpSession {
+    socket: UdpSocket,
+    /// The Pod that answered each datagram.
+    pub(super) pods: Vec<Option<String>>,
+}
+
+impl UdpSession {
+    /// Sends up to `count` more datagrams, and returns the first Pod that answers.
+    pub(super) async fn resume(&self, count: usize) -> Option<String> {
+        for _ in 0..count {
+            if let Some(pod) = send_datagram(&self.socket).await {
+                return Some(pod);
+            }
+        }
+        None
+    }
+}
+
+/// Returns the Pod that answered, once the next datagram is due.
+async fn send_datagram(socket: &UdpSocket) -> Option<String> {
+    let next = Instant::now() + DATAGRAM_INTERVAL;
+    let reply = timeout_at(next, echo(socket)).await;
+    tokio::time::sleep_until(next).await;
+    Some(reply.ok()?.ok()?.pod)
 }
 
 async fn try_path(path: Path, side: Side) -> Outcome {
