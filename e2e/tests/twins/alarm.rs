@@ -14,7 +14,7 @@ pub(super) enum Fault {
     BrokenConnection,
     /// A UDP session went without a live Pod for a part of the step.
     UdpOutage,
-    /// It still has none ten seconds after the step.
+    /// A UDP session still has no live Pod ten seconds after the step.
     WorseUdpSession,
     /// A stranger got a reply.
     Exposure,

@@ -33,7 +33,7 @@ const BURST_PAUSE: Duration = Duration::from_millis(40);
 const OPEN_CONNECTIONS: usize = 2;
 /// For each path of a twin, before and after the agents start.
 const BASELINE_SIZE: u32 = 6;
-/// How many more datagrams a failing UDP session may send. A stalled API server delays kube-proxy, but not forever.
+/// The number of datagrams that a failing UDP session sends after the step, so that a slow kube-proxy can catch up.
 const RECOVERY_DATAGRAMS: usize = 20;
 
 type Attempts = BTreeMap<Path, Vec<Attempt>>;
