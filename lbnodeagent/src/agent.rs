@@ -495,7 +495,9 @@ impl Agent {
         }
         self.peers.update_allowlist(&self.ctx, &mut self.effects);
         self.calico.start_watch(&self.ctx, &mut self.effects);
-        let is_informed = self.ctx.cluster.is_synced() && !self.calico.delays_joining(&self.ctx, &mut self.effects);
+        // A VIP that is added before the port filter knows its ports would expose the node's daemons.
+        let has_listed_all = self.ctx.cluster.is_synced() && self.port_filter.has_listed_services();
+        let is_informed = has_listed_all && !self.calico.delays_joining(&self.ctx, &mut self.effects);
         if !is_informed || !self.participation.try_join(&self.ctx, &mut self.effects) {
             return self.renew_inherited_vips(host).await.map(|()| None);
         }

@@ -476,7 +476,6 @@ impl LinuxHost<'_> {
         let all = WatchSelector::default();
         let to_status = AgentInput::WatchStatus;
 
-        // Start this watch first, so that the port filter is ready before the agent adds any VIPs.
         let other_services = WatchSelector::OTHER_SERVICES;
         spawn_watch(Api::all(client()), other_services, inputs, AgentInput::OtherService);
         let to_input = |event| AgentInput::Watch(WatchEvent::Service(event));

@@ -1,8 +1,12 @@
-//! When an agent leaves the choice of Pod to kube-proxy.
+//! What an agent does while the API server is late or unreachable.
+
+use kube::runtime::watcher;
+use lbnodeagent::agent::AgentInput;
 
 use super::harness::cases::{Fault, Network};
 use super::harness::event::SimEvent;
 use super::harness::topology::Topology;
+use super::harness::watches::ApiFault;
 use super::harness::{MS, SECOND, Simulation};
 
 const POD_NODE: usize = 1;
@@ -43,4 +47,20 @@ fn denied_or_lagging_agent_falls_back_until_the_repair() {
         let counts = [delay, 10, 5].map(|seconds| count_fallback_seconds(&mut sim, seconds));
         assert_eq!(counts, [0, 10, 0], "{fault:?}");
     }
+}
+
+#[test]
+fn rebooted_node_adds_no_vip_until_it_can_filter_the_ports() {
+    let mut sim = start_cluster();
+    sim.nodes[0].api_faults.insert(ApiFault::UnlistedOtherServices);
+    sim.inject(Fault::Crash, 0, MS, 10 * SECOND);
+    sim.run_for(9 * SECOND);
+    for second in 0..60 {
+        sim.run_for(SECOND);
+        assert!(sim.nodes[0].vips.is_empty(), "a VIP after {second} s");
+    }
+
+    sim.deliver_input(0, AgentInput::OtherService(watcher::Event::InitDone));
+    sim.run_until_converged(60 * SECOND);
+    assert!(!sim.nodes[0].vips.is_empty());
 }

@@ -60,6 +60,11 @@ impl PortFilterController {
         self.has_kube_proxy
     }
 
+    /// Whether the Services of other types have been listed. Until then, the open ports of the VIPs are unknown.
+    pub(crate) const fn has_listed_services(&self) -> bool {
+        self.other_services.is_synced()
+    }
+
     pub(crate) fn problems(&self) -> Vec<NodeProblem> {
         ProblemReason::OpenPorts.with_messages(self.problem.clone())
     }
@@ -89,8 +94,6 @@ impl PortFilterController {
     /// any addresses.
     pub(crate) fn reconcile(&mut self, ctx: &Context, last_sync: &FullSyncResult, scope: &ReconcileScope) -> bool {
         match scope {
-            // Wait for the initial list of Services. A full sync runs when it is complete.
-            _ if !self.other_services.is_synced() => {}
             ReconcileScope::All => self.reconcile_all(ctx, last_sync),
             ReconcileScope::Vips(vips) => vips.iter().for_each(|vip| self.reconcile_vip(ctx, *vip)),
         }

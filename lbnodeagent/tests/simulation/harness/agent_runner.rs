@@ -15,6 +15,7 @@ use dataplane::table_change::TableChange;
 use dataplane::table_writer::WriteOutcome;
 use decisions::Uptime;
 use futures::FutureExt;
+use kube::runtime::watcher;
 use lbnodeagent::agent::{Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView};
 use lbnodeagent::report::metrics::AgentMetrics;
 use linux::conflict_probe::AnsweringHost;
@@ -32,6 +33,7 @@ use super::inbound::InboundTraffic;
 use super::node::{AgentProcess, DUMMY_LINK, ShutdownStep, agent_time, mac, to_kernel_address};
 use super::scenario::{FAULT_WINDOW, Scenario};
 use super::topology::{ROUTED_VIP, link_of};
+use super::watches::ApiFault;
 use super::{MS, SECOND, Simulation};
 
 impl Simulation {
@@ -99,7 +101,11 @@ impl Simulation {
         objects.retain(|_| self.options.scenario != Scenario::RebootWithoutApi || self.now == Uptime::ZERO);
         let rules = JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules));
         let yielded = self.inherit_yield_table(node);
+        let lists_all = !self.nodes[node].api_faults.contains(&ApiFault::UnlistedOtherServices);
         let process = self.nodes[node].process.as_mut().unwrap();
+        if lists_all {
+            process.handle_input(self.now, AgentInput::OtherService(watcher::Event::InitDone));
+        }
         process.handle_input(self.now, AgentInput::JobDone(rules));
         process.handle_input(self.now, AgentInput::YieldedVips(yielded));
         process

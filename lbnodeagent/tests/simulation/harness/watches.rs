@@ -24,6 +24,8 @@ pub(crate) enum ApiFault {
     /// The same, but watches fail with 403.
     DeniedWatches,
     Unreachable,
+    /// A starting agent lists everything except the Services whose type isn't LoadBalancer.
+    UnlistedOtherServices,
 }
 
 /// The events that an agent has not received yet, each with the time at which it is due.
