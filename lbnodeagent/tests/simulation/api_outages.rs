@@ -1,4 +1,4 @@
-//! What an agent does while the API server is late or unreachable.
+//! Tests of agents whose API server is slow or unreachable.
 
 use kube::runtime::watcher;
 use lbnodeagent::agent::AgentInput;
